@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::report_dead_letters;
+use super::page::{self, Selection};
 use super::running::Running;
 use super::target::{GroupName, Target};
 use super::views::{
@@ -13,6 +14,7 @@ use super::views::{
 };
 use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::handle::Broker;
+use crate::config::router::MAX_KEY_NAME_LEN;
 use crate::dead_letter::DeadLetterId;
 use crate::error::Error;
 use crate::policy::StartAt;
@@ -49,6 +51,9 @@ impl Admin {
     /// kilobytes of memory.
     pub const MAX_PAYLOADS: usize = 100;
 
+    /// The most records that one call of [`search_records`](Self::search_records) examines.
+    pub const MAX_SEARCHED: usize = page::MAX_SEARCHED;
+
     /// The default time without progress after which a partition counts as stalled.
     pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
@@ -67,7 +72,7 @@ impl Admin {
     ///
     /// The results are what a broker would find if it started now, so they leave out the records
     /// that are older than their topic's [`max_age`](crate::TopicConfig::max_age). They lack what
-    /// only the program knows: formatters, the keys of dead letters, counters, stages and outputs.
+    /// only the program knows: formatters, the keys of records and dead letters, counters, stages and outputs.
     /// Reading changes no byte. As with a [`Directory`](crate::durable::Directory), a broker cannot
     /// open the directory while a handle is reading it.
     ///
@@ -188,7 +193,7 @@ impl Admin {
     /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
     /// A page can thus have fewer records than `limit`, although more follow it.
     ///
-    /// A stored record is decoded only for a formatter.
+    /// A stored record is decoded only for a formatter or a key function.
     pub fn records(
         &self,
         topic: &str,
@@ -198,7 +203,64 @@ impl Admin {
     ) -> Result<RecordPage, Error> {
         check_page("limit", limit, Self::MAX_PAYLOADS)?;
 
-        self.0.records(topic, partition, from, limit)
+        let selection = Selection {
+            partition,
+            from,
+            limit,
+            key: None,
+        };
+        self.0.records(topic, selection)
+    }
+
+    /// Returns up to `limit` of a partition's [records](Self::records) that have a key, from an
+    /// offset on.
+    ///
+    /// Keys have no index, so one call examines at most [`MAX_SEARCHED`](Self::MAX_SEARCHED) records.
+    /// Continue at the page's `next` until that reaches the end of the log, even after an empty page.
+    ///
+    /// Only the first 128 characters of a key count. A record that cannot be read or decoded has no
+    /// key, and is left out.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic has no [key function](crate::TopicConfig::key),
+    /// and for the directory of a stopped program.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// # use ringlog::*;
+    ///
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<(String, u32)>::new().key(|(customer, _)| customer);
+    /// let orders = broker.create_topic("orders", config)?;
+    /// orders.publish(("ada".into(), 7))?;
+    /// orders.publish(("bob".into(), 8))?;
+    ///
+    /// let page = Admin::new(&broker).search_records("orders", 0, "bob", 0, 10)?;
+    /// assert_eq!(page.records[0].position.offset, 1);
+    /// assert_eq!(page.next, page.retained.end);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn search_records(
+        &self,
+        topic: &str,
+        partition: u32,
+        key: &str,
+        from: u64,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
+
+        let key = String::from_iter(key.chars().take(MAX_KEY_NAME_LEN));
+        let selection = Selection {
+            partition,
+            from: Some(from),
+            limit,
+            key: Some(&key),
+        };
+        self.0.records(topic, selection)
     }
 
     /// Returns up to `limit` of a topic's [delayed](crate::Topic::publish_after) records, after the

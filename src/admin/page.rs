@@ -11,9 +11,41 @@ use crate::position::Position;
 use crate::stats::Retry;
 use crate::time::Timestamp;
 
+/// The most records that one search examines.
+pub(super) const MAX_SEARCHED: usize = 5000;
+
+/// Which records of a partition a page has.
+#[derive(Clone, Copy)]
+pub(super) struct Selection<'a> {
+    pub(super) partition: u32,
+    /// The first offset. Without it, the page has the last records.
+    pub(super) from: Option<u64>,
+    pub(super) limit: usize,
+    /// Leaves out the records that do not have this key.
+    pub(super) key: Option<&'a str>,
+}
+
+impl Selection<'_> {
+    pub(super) fn includes(&self, key: Option<&str>) -> bool {
+        self.key.is_none() || self.key == key
+    }
+}
+
+/// What a page shows of a record's value.
+pub(super) struct Content {
+    pub(super) key: Option<String>,
+    pub(super) payload: Payload,
+}
+
+impl Content {
+    pub(super) fn without_key(payload: Payload) -> Self {
+        Self { key: None, payload }
+    }
+}
+
 /// Collects the records of a page, from as many reads as that takes.
-pub(super) struct PageBuilder {
-    partition: u32,
+pub(super) struct PageBuilder<'a> {
+    selection: Selection<'a>,
     page: RecordPage,
     end: u64,
     /// A record with an earlier timestamp has expired, and is left out. Storage can still have it,
@@ -21,22 +53,22 @@ pub(super) struct PageBuilder {
     oldest_time: Timestamp,
 }
 
-impl PageBuilder {
-    /// Begins a page of `limit` offsets from `from` on, or else of the last ones.
+impl<'a> PageBuilder<'a> {
     pub(super) fn new(
-        partition: u32,
+        selection: Selection<'a>,
         retained: Range<u64>,
-        from: Option<u64>,
-        limit: usize,
         oldest_time: Timestamp,
     ) -> Self {
-        let limit = limit as u64;
-        let start = from.unwrap_or(retained.end.saturating_sub(limit));
+        let span = match selection.key {
+            Some(_) if selection.limit > 0 => MAX_SEARCHED as u64,
+            _ => selection.limit as u64,
+        };
+        let start = selection.from.unwrap_or(retained.end.saturating_sub(span));
         let start = start.clamp(retained.start, retained.end);
 
         Self {
-            partition,
-            end: start.saturating_add(limit).min(retained.end),
+            selection,
+            end: start.saturating_add(span).min(retained.end),
             oldest_time,
             page: RecordPage {
                 retained,
@@ -51,14 +83,27 @@ impl PageBuilder {
         (self.page.next < self.end).then_some(self.page.next..self.end)
     }
 
-    /// Adds the result of a read. `convert` receives the offset and the bytes of each record.
-    pub(super) fn extend(&mut self, read: EncodedRecords, convert: impl Fn(&[u8]) -> Payload) {
+    /// Adds the result of a read. `convert` receives the bytes of each record, and returns `None` if
+    /// the selection leaves it out.
+    pub(super) fn extend(
+        &mut self,
+        read: EncodedRecords,
+        convert: impl Fn(&[u8]) -> Option<Content>,
+    ) {
         debug_assert!(read.next > self.page.next, "a read makes progress");
+        let shows_unavailable = self.selection.includes(None);
 
         for record in read.records {
+            if record.offset >= self.end {
+                self.page.next = self.end;
+                return;
+            }
+
             self.push(record.offset, record.timestamp, || match record.bytes {
                 Ok(bytes) => convert(&bytes),
-                Err(reason) => Payload::Unavailable(reason),
+                Err(reason) => {
+                    shows_unavailable.then(|| Content::without_key(Payload::Unavailable(reason)))
+                }
             });
         }
         self.page.next = read.next;
@@ -68,18 +113,27 @@ impl PageBuilder {
         &mut self,
         offset: u64,
         timestamp: Option<Timestamp>,
-        payload: impl FnOnce() -> Payload,
+        content: impl FnOnce() -> Option<Content>,
     ) {
         if timestamp.is_some_and(|time| time < self.oldest_time) {
             return;
         }
+        let Some(Content { key, payload }) = content() else {
+            return;
+        };
 
-        let partition = self.partition;
+        let partition = self.selection.partition;
         self.page.records.push(RecordView {
             position: Position { partition, offset },
             timestamp,
-            payload: payload(),
+            key,
+            payload,
         });
+
+        // A search can fill its page before it has examined all of its records.
+        if self.page.records.len() == self.selection.limit {
+            self.end = offset + 1;
+        }
     }
 
     /// Moves to the next offset.

@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::page::PageBuilder;
+use super::page::{Content, PageBuilder, Selection};
 use super::payload::Payload;
 use super::views::{DeadLetterView, RecordPage};
 use crate::backend::encoded::EncodedRecords;
@@ -38,43 +38,41 @@ fn retained(log: &Log) -> Range<u64> {
     start.offset..end
 }
 
-pub(super) fn read_page(
-    topic: &Entry,
-    partition: u32,
-    from: Option<u64>,
-    limit: usize,
-) -> Result<RecordPage, Error> {
+pub(super) fn read_page(topic: &Entry, selection: Selection<'_>) -> Result<RecordPage, Error> {
+    let can_select = selection.key.is_none() || topic.presenter.has_keys();
+    Error::require(
+        can_select,
+        "key",
+        "the topic has none; see `TopicConfig::key`",
+    )?;
+
     let reader = PageReader {
         topic,
-        partition,
+        selection,
         stored: topic.state.backend.inspect(),
     };
 
     match reader.stored.and_then(Inspect::server) {
-        Some(server) => reader.read_remote(server, from, limit),
-        None => reader.read_local(from, limit),
+        Some(server) => reader.read_remote(server),
+        None => reader.read_local(),
     }
 }
 
 /// Reads one page of a partition.
 struct PageReader<'a> {
     topic: &'a Entry,
-    partition: u32,
+    selection: Selection<'a>,
     stored: Option<&'a dyn Inspect>,
 }
 
 impl PageReader<'_> {
-    fn read_remote(
-        &self,
-        server: &dyn InspectServer,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error> {
+    fn read_remote(&self, server: &dyn InspectServer) -> Result<RecordPage, Error> {
         let context = &self.topic.state.context;
-        let retained = complete(server.retained(self.partition, context.waits(Mode::Block)))?;
+        let partition = self.selection.partition;
+        let retained = complete(server.retained(partition, context.waits(Mode::Block)))?;
 
         let oldest_time = self.oldest_time(|_| context.runtime.clock.wall_time());
-        let mut page = PageBuilder::new(self.partition, retained, from, limit, oldest_time);
+        let mut page = PageBuilder::new(self.selection, retained, oldest_time);
 
         while let Some(offsets) = page.missing() {
             self.read_stored(offsets, &mut page)?;
@@ -82,12 +80,13 @@ impl PageReader<'_> {
         Ok(page.finish())
     }
 
-    fn read_local(&self, from: Option<u64>, limit: usize) -> Result<RecordPage, Error> {
-        let log = self.topic.state.topic.logs.get(self.partition as usize);
-        let log = log.ok_or(Error::PartitionNotFound(self.partition))?;
+    fn read_local(&self) -> Result<RecordPage, Error> {
+        let partition = self.selection.partition;
+        let log = self.topic.state.topic.logs.get(partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(partition))?;
 
         let oldest_time = self.oldest_time(|max_age| log.retention_time(max_age).time);
-        let mut page = PageBuilder::new(self.partition, retained(log), from, limit, oldest_time);
+        let mut page = PageBuilder::new(self.selection, retained(log), oldest_time);
 
         // The storage comes first, because a reader of the ring pins a page, which publishers then
         // have to replace.
@@ -133,7 +132,7 @@ impl PageReader<'_> {
         }
     }
 
-    fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder) -> InRing {
+    fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder<'_>) -> InRing {
         // A borrow keeps memory from being reused, so each reader borrows a single record, and only
         // until the formatter or the codec returns.
         let mut reader = Reader::new(log.ring().clone());
@@ -151,39 +150,79 @@ impl PageReader<'_> {
 
         match record {
             Ok((timestamp, copy)) => {
-                page.push(offset, timestamp, || copy.into_payload());
+                page.push(offset, timestamp, || {
+                    let (key, copy) = copy?;
+                    let payload = copy.into_payload();
+
+                    Some(Content { key, payload })
+                });
                 InRing::Read
             }
             Err(reason) => reason,
         }
     }
 
-    fn copy_borrowed(&self, reader: &Reader, offset: u64) -> Copied<'_> {
+    /// Returns the key and the value of a record, unless the selection leaves it out.
+    fn copy_borrowed(&self, reader: &Reader, offset: u64) -> Option<(Option<String>, Copied<'_>)> {
         let presenter = &self.topic.presenter;
 
-        match self.stored {
+        let key = presenter.key_of_record(reader, offset);
+        if !self.selection.includes(key.as_deref()) {
+            return None;
+        }
+
+        let copy = match self.stored {
             Some(stored) if !presenter.has_formatter() => Copied::encode(stored, |bytes| {
                 stored.codec().encode_record(reader, offset, bytes)
             }),
             _ => Copied::Formatted(presenter.format_record(reader, offset)),
-        }
+        };
+        Some((key, copy))
     }
 
-    fn read_stored(&self, offsets: Range<u64>, page: &mut PageBuilder) -> Result<(), Error> {
+    fn read_stored(&self, offsets: Range<u64>, page: &mut PageBuilder<'_>) -> Result<(), Error> {
         let stored = self.stored.expect("the topic stores its records");
         let waits = self.topic.state.context.waits(Mode::Block);
 
-        let read = complete(stored.read(self.partition, offsets, waits))?;
+        let read = complete(stored.read(self.selection.partition, offsets, waits))?;
 
-        page.extend(read, |bytes| {
-            if self.topic.presenter.has_formatter() {
-                if let Some(payload) = decode_and_format(self.topic, stored, bytes) {
-                    return payload;
-                }
-            }
-            show_bytes(stored, bytes)
-        });
+        page.extend(read, |bytes| self.show_stored(stored, bytes));
         Ok(())
+    }
+
+    /// Converts a stored record, unless the selection leaves it out.
+    fn show_stored(&self, stored: &dyn Inspect, bytes: &[u8]) -> Option<Content> {
+        let (key, formatted) = self.decode(stored, bytes).unwrap_or_default();
+
+        self.selection.includes(key.as_deref()).then(|| Content {
+            key,
+            payload: formatted.unwrap_or_else(|| show_bytes(stored, bytes)),
+        })
+    }
+
+    /// Returns the key of a stored record and, if the selection includes it, what the formatter makes
+    /// of it. Returns `None` if the topic has neither function, or the bytes cannot be decoded.
+    fn decode(
+        &self,
+        stored: &dyn Inspect,
+        bytes: &[u8],
+    ) -> Option<(Option<String>, Option<Payload>)> {
+        let codec = stored.codec();
+        let presenter = &self.topic.presenter;
+        if !presenter.has_keys() && !presenter.has_formatter() {
+            return None;
+        }
+
+        with_stack_for(codec.payload_size(), || {
+            let value = codec.decode(bytes).ok()?;
+            let key = presenter.key(&*value);
+
+            let is_wanted = presenter.has_formatter() && self.selection.includes(key.as_deref());
+            let formatted = is_wanted.then(|| presenter.format(&*value));
+
+            unwind::contain(|| drop(value));
+            Some((key, formatted.map(Payload::from_formatted)))
+        })
     }
 }
 
@@ -222,20 +261,6 @@ impl<'a> Copied<'a> {
             }
         }
     }
-}
-
-/// Returns `None` if the bytes cannot be decoded.
-fn decode_and_format(topic: &Entry, stored: &dyn Inspect, bytes: &[u8]) -> Option<Payload> {
-    let codec = stored.codec();
-    let presenter = &topic.presenter;
-
-    with_stack_for(codec.payload_size(), || {
-        let value = codec.decode(bytes).ok()?;
-        let formatted = presenter.format(&*value);
-
-        unwind::contain(|| drop(value));
-        Some(Payload::from_formatted(formatted))
-    })
 }
 
 /// Converts stored bytes without running user code.

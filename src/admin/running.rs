@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::health::{report_damage, storage_problem};
-use super::page::{collect_delayed_keys, collect_retries};
+use super::page::{Selection, collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
 use super::seek;
@@ -170,14 +170,8 @@ impl Target for Running {
         self.find_group(name)?.diagnose(partition)
     }
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error> {
-        read_page(&self.find_topic(topic)?, partition, from, limit)
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error> {
+        read_page(&self.find_topic(topic)?, selection)
     }
 
     fn delayed_records(

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use super::health::Assessment;
-use super::page::{PageBuilder, collect_delayed_keys, collect_retries};
+use super::page::{Content, PageBuilder, Selection, collect_delayed_keys, collect_retries};
 use super::payload::Payload;
 use super::records::shorten_error;
 use super::target::{GroupName, Target};
@@ -168,20 +168,21 @@ impl Target for Stopped {
         Err(needs_broker("diagnose"))
     }
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error> {
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error> {
+        let reason = "it needs a running broker, because only the program has the key function";
+        Error::require(selection.key.is_none(), "key", reason)?;
+
         self.read_topic(topic, |topic| {
+            let partition = selection.partition;
             let retained = topic.retained(partition)?;
-            let mut page = PageBuilder::new(partition, retained, from, limit, topic.oldest_time());
+            let mut page = PageBuilder::new(selection, retained, topic.oldest_time());
 
             while let Some(offsets) = page.missing() {
                 let read = topic.read(partition, offsets)?;
-                page.extend(read, |bytes| Payload::from_stored(topic.codec(), bytes));
+                page.extend(read, |bytes| {
+                    let payload = Payload::from_stored(topic.codec(), bytes);
+                    Some(Content::without_key(payload))
+                });
             }
             Ok(page.finish())
         })
@@ -353,6 +354,7 @@ fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
     TopicDescription {
         summary,
         partitions,
+        has_keys: false,
         replay_refusal: None,
     }
 }

@@ -121,6 +121,7 @@ impl<'a> Survey<'a> {
         Ok(TopicDescription {
             summary,
             partitions,
+            has_keys: entry.presenter.has_keys(),
             replay_refusal: topic.topic.replay_refusal(),
         })
     }

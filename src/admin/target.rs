@@ -3,6 +3,7 @@
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 use std::path::Path;
 
+use super::page::Selection;
 use super::views::{
     DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
     TopicDescription,
@@ -38,13 +39,7 @@ pub(super) trait Target: Send + Sync {
 
     fn diagnose(&self, name: GroupName<'_>, partition: u32) -> Result<Diagnosis, Error>;
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error>;
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error>;
 
     fn delayed_records(
         &self,

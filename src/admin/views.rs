@@ -76,6 +76,9 @@ pub struct TopicDescription {
     pub summary: TopicSummary,
     /// The offsets of each partition's retained records.
     pub partitions: Vec<Range<u64>>,
+    /// Whether the keys of its records can be shown and searched. That needs a running program
+    /// whose topic has a key function.
+    pub has_keys: bool,
     /// Present if the topic [drops its finished records](crate::TopicConfig::retention) and refuses
     /// to replay. It is the library's explanation, which says how to change that.
     pub replay_refusal: Option<String>,
@@ -237,7 +240,7 @@ pub struct PartitionDescription {
     pub waiting: u64,
 }
 
-/// Some consecutive records of a partition.
+/// Some consecutive records of a partition, or those of them that have one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecordPage {
@@ -257,6 +260,8 @@ pub struct RecordView {
     pub position: Position,
     /// The time of its publish, if the topic has timestamps.
     pub timestamp: Option<Timestamp>,
+    /// The first 128 characters of its key, if it has one and its value is available.
+    pub key: Option<String>,
     /// Its value.
     pub payload: Payload,
 }

@@ -33,6 +33,8 @@ pub(crate) type Formatter<T> = dyn Fn(&T) -> Formatted + Send + Sync;
 pub(crate) trait Presenter: Send + Sync {
     fn has_formatter(&self) -> bool;
 
+    fn has_keys(&self) -> bool;
+
     /// Formats a value of the topic's type.
     fn format(&self, value: &dyn Any) -> Formatted;
 
@@ -40,6 +42,9 @@ pub(crate) trait Presenter: Send + Sync {
     fn format_record(&self, reader: &Reader, offset: u64) -> Formatted;
 
     fn key(&self, value: &dyn Any) -> Option<String>;
+
+    /// Returns the key of a record that `reader` has borrowed.
+    fn key_of_record(&self, reader: &Reader, offset: u64) -> Option<String>;
 }
 
 pub(crate) fn presenter<T: 'static>(
@@ -57,6 +62,10 @@ struct TypedPresenter<T> {
 impl<T: 'static> Presenter for TypedPresenter<T> {
     fn has_formatter(&self) -> bool {
         self.formatter.is_some()
+    }
+
+    fn has_keys(&self) -> bool {
+        self.keys.is_some()
     }
 
     fn format(&self, value: &dyn Any) -> Formatted {
@@ -79,6 +88,13 @@ impl<T: 'static> Presenter for TypedPresenter<T> {
 
     fn key(&self, value: &dyn Any) -> Option<String> {
         key_name(self.keys.as_ref()?, value.downcast_ref()?)
+    }
+
+    fn key_of_record(&self, reader: &Reader, offset: u64) -> Option<String> {
+        let records = reader.records::<T>().expect("the record is borrowed");
+        let (value, _) = records.get(offset).expect("the record is borrowed");
+
+        self.key(value)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::ring::Reader;
 use crate::sync::unwind::{self, ContainedArc};
 
 /// The most characters of a key that a waiting record keeps.
-const MAX_KEY_NAME_LEN: usize = 128;
+pub(crate) const MAX_KEY_NAME_LEN: usize = 128;
 
 /// Extracts a value's key and passes it to [`partition_of`].
 pub(crate) type RouteByKey<T> =

@@ -15,6 +15,7 @@ mod layout;
 mod live;
 mod operating;
 mod overview;
+mod records;
 mod screenshots;
 mod security;
 mod seek;

@@ -1060,6 +1060,24 @@ fn plan_of_a_seek_has_its_counters() {
     });
 }
 
+#[test]
+fn records_are_found_by_their_key() {
+    on_each_backend(async |fixture| {
+        fixture.filled(100, Config::earliest()).await?;
+        let admin = Admin::new(&fixture.broker);
+
+        let mut expected = admin.records("t", 0, Some(0), 100)?.records;
+        let key = expected[1].key.clone().unwrap();
+        expected.retain(|record| record.key.as_ref() == Some(&key));
+
+        let first = admin.search_records("t", 0, &key, 0, 1)?;
+        let rest = admin.search_records("t", 0, &key, first.next, 100)?;
+        assert_eq!([first.records, rest.records].concat(), expected);
+        assert_eq!(rest.next, 100);
+        Ok(())
+    });
+}
+
 /// C-E3: the group also commits the filtered records at the end of the log.
 #[test]
 fn filter_skips_records() {

@@ -1,12 +1,14 @@
-// The reader of a partition's records.
+// The reader of a partition's records, or of those of one key.
 //
 // A page is read once and is not polled, because new records would push away the one being read.
 
 import { get, isRefusal } from "./api.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
-import { payloadView } from "./payload.js";
-import { numberParameter, setParameters } from "./router.js";
+import { KeySearch } from "./key-search.js";
+import { recordTable } from "./record-table.js";
+import { numberParameter, parameter, setParameters } from "./router.js";
+import { searchInput } from "./search-input.js";
 import { can, whyNot } from "./session.js";
 import * as ui from "./widgets.js";
 
@@ -18,22 +20,45 @@ export class RecordReader {
   #loaded = null;
   #isCurrent = false;
 
+  /** Present while the route has a key. */
+  #search = null;
+
   constructor(app, topic) {
     this.#app = app;
     this.#topic = topic;
   }
 
+  /** The partition that is shown. A search has none. */
   get partition() {
-    return numberParameter("partition") ?? 0;
+    return parameter("key") === undefined ? (numberParameter("partition") ?? 0) : undefined;
   }
 
-  async load(signal) {
+  /** `summary` is that of the topic. */
+  async load(summary, signal) {
+    const key = parameter("key");
+    if (!can("read_data")) {
+      return;
+    }
+
+    if (key === undefined) {
+      await this.#loadPage(signal);
+      this.#search = null;
+      return;
+    }
+
+    if (key !== this.#search?.key) {
+      this.#search = new KeySearch(this.#app, summary, key);
+    }
+    await this.#search.load(signal);
+  }
+
+  async #loadPage(signal) {
     const { partition } = this;
     const from = numberParameter("from");
 
     const isLoaded =
       this.#isCurrent && this.#loaded.partition === partition && this.#loaded.from === from;
-    if (isLoaded || !can("read_data")) {
+    if (isLoaded) {
       return;
     }
 
@@ -52,25 +77,41 @@ export class RecordReader {
   }
 
   /** `replayRefusal` is the library's explanation if the topic drops its finished records. */
-  render(now, replayRefusal) {
+  render(now, { hasKeys, replayRefusal }) {
     if (!can("read_data")) {
       return ui.card("Records", null, ui.emptyState("Records are hidden", whyNot("read_data")));
     }
-    if (!this.#loaded) {
+    if (!this.#loaded && !this.#search) {
       return ui.card("Records", null, ui.loading());
     }
 
-    const { partition, page, failure } = this.#loaded;
-    const content = failure
-      ? ui.emptyState("The records cannot be read", ui.prose(format.sentence(failure.message)))
-      : [
-          replayRefusal && h("p", { class: "card-note" }, ui.prose(format.sentence(replayRefusal))),
-          this.#removedNote(),
-          recordTable(page.records, now),
-          this.#pager(),
-        ];
+    // The input has the same place in both cards, so it keeps the focus while a key is typed.
+    const keyInput = hasKeys && h("div", { class: "toolbar" }, searchInput("key", "Key is"));
+    const note =
+      replayRefusal && h("p", { class: "card-note" }, ui.prose(format.sentence(replayRefusal)));
 
-    return ui.card(`Records of partition ${partition}`, this.#controls(), content);
+    if (this.#search) {
+      return ui.card("Records of one key", null, keyInput, note, this.#search.render(now));
+    }
+
+    const title = `Records of partition ${this.#loaded.partition}`;
+    return ui.card(title, this.#controls(), keyInput, note, this.#page(now));
+  }
+
+  #page(now) {
+    const { page, failure } = this.#loaded;
+    if (failure) {
+      const reason = ui.prose(format.sentence(failure.message));
+      return ui.emptyState("The records cannot be read", reason);
+    }
+
+    const offsets = { label: "Offset", cell: (record) => record.position.offset };
+    const records =
+      page.records.length > 0
+        ? recordTable(page.records, now, offsets)
+        : ui.emptyState("No records here", "They appear when they are published and retained.");
+
+    return [this.#removedNote(), records, this.#pager()];
   }
 
   #show(from) {
@@ -116,21 +157,4 @@ export class RecordReader {
       (records.length > 0 || next < retained.end) && (() => this.#show(next)),
     );
   }
-}
-
-function recordTable(records, now) {
-  if (records.length === 0) {
-    return ui.emptyState("No records here", "They appear when they are published and retained.");
-  }
-
-  const published = ({ timestamp }) => (timestamp === null ? "–" : ui.time(timestamp, now));
-  const hasTimes = records.some(({ timestamp }) => timestamp !== null);
-  const columns = [
-    { label: "Offset", cell: (record) => record.position.offset },
-    hasTimes && { label: "Published", cell: published },
-    { label: "Payload", style: "wide", cell: (record) => payloadView(record.payload) },
-  ];
-
-  const keyOf = (record) => format.position(record.position);
-  return ui.table("Records", columns.filter(Boolean), records, keyOf);
 }

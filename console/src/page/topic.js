@@ -29,7 +29,7 @@ export class TopicView {
     const limit = ui.PAGE_SIZE;
 
     const description = await get("topic", { topic, skip, limit }, signal);
-    const { summary, partitions, replay_refusal: replayRefusal } = description;
+    const { summary, partitions, has_keys: hasKeys, replay_refusal: replayRefusal } = description;
     const { overview } = await get("overview", { search: `${topic}/`, limit }, signal);
 
     // The search also finds the topics whose names end with this one.
@@ -39,12 +39,14 @@ export class TopicView {
     const counted = overview.topics.find(({ name }) => name === topic) ?? summary;
     addSamples({ time: overview.time, topics: [counted], groups });
 
-    await this.#reader.load(signal);
-    this.#loaded = { summary, partitions, replayRefusal, skip, groups, time: overview.time };
+    await this.#reader.load(summary, signal);
+
+    const { time } = overview;
+    this.#loaded = { summary, partitions, hasKeys, replayRefusal, skip, groups, time };
   }
 
   render() {
-    const { summary, replayRefusal, time } = this.#loaded;
+    const { summary, time } = this.#loaded;
 
     return [
       h(
@@ -72,7 +74,7 @@ export class TopicView {
         ["Groups", format.number(summary.groups)],
       ]),
       this.#groups(),
-      h("div", { class: "reader" }, this.#partitions(), this.#reader.render(time, replayRefusal)),
+      h("div", { class: "reader" }, this.#partitions(), this.#reader.render(time, this.#loaded)),
     ];
   }
 

@@ -48,7 +48,7 @@ pub use self::changes::{
 pub use self::error_counts::{ErrorCount, ErrorCounts};
 pub use self::reads::{
     GetDeadLetters, GetDelayedKeys, GetDiagnosis, GetGroup, GetHistory, GetOverview, GetRecords,
-    GetRetries, GetSeekPlan, GetTopic, GroupPage, OverviewPage, Sample,
+    GetRetries, GetSeekPlan, GetTopic, GroupPage, OverviewPage, Sample, SearchRecords,
 };
 pub use self::search::{DeadLetterFilter, DeadLetterMatches, SearchDeadLetters};
 pub use self::unopened::{GetUnopenedGroups, UnopenedGroup};

@@ -344,6 +344,42 @@ impl Call for GetRecords {
     }
 }
 
+/// Calls [`Admin::search_records`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SearchRecords {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The key that the records must have.
+    pub key: String,
+    /// The first offset. By default, the search starts at the earliest record.
+    #[serde(default)]
+    pub from: u64,
+    /// The most records: at most 100, which is the default.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Sealed for SearchRecords {}
+
+impl Call for SearchRecords {
+    const NAME: &str = "search-records";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = RecordPage;
+
+    fn run(&self, admin: &Admin) -> Result<RecordPage, Error> {
+        admin.search_records(
+            &self.topic,
+            self.partition,
+            &self.key,
+            self.from,
+            self.limit,
+        )
+    }
+}
+
 /// Calls [`Admin::retries`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

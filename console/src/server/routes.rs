@@ -34,6 +34,7 @@ pub(super) fn all() -> Vec<Route> {
         Route::new::<protocol::GetSeekPlan>(),
         Route::new::<protocol::GetDiagnosis>(),
         Route::new::<protocol::GetRecords>(),
+        Route::new::<protocol::SearchRecords>(),
         Route::new::<protocol::GetRetries>(),
         Route::new::<protocol::GetDelayedKeys>(),
         Route::new::<protocol::GetDeadLetters>(),

@@ -2,6 +2,7 @@
 
 mod admin;
 mod diagnosis;
+mod key_search;
 mod metrics;
 mod seek_plans;
 mod serialization;

@@ -272,3 +272,38 @@ fn deeply_nested_payload_does_not_make_its_page_unreadable() {
         .each("/payload/format");
     assert_eq!(formats, ["json", "unavailable", "unavailable"]);
 }
+
+#[test]
+fn tail_shows_keys_and_selects_the_records_of_one() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config().capacity(16_384));
+    let key_of = |index| if index % 4000 == 1 { 'b' } else { 'a' };
+    publish(&topic, (0..12_000).map(|it| format!("{}{it}", key_of(it))));
+
+    let last = program.command("tail t -n 1").succeeds();
+    last.prints(r#"0@11999 key=a "a11999""#);
+
+    for (options, expected) in [
+        ("--key b", &[1, 4001, 8001][..]),
+        ("--key b -n 2", &[4001, 8001]),
+        ("--key a -n 2", &[11_998, 11_999]),
+        ("--key b --from earliest -n 2", &[1, 4001]),
+        ("--key b --from 2", &[4001, 8001]),
+        ("--key c", &[]),
+    ] {
+        let line = format!("tail t --json {options}");
+        let printed = program.command(&line).succeeds();
+        assert_eq!(printed.each("/position/offset"), expected, "{options}");
+    }
+}
+
+#[test]
+fn tail_by_key_needs_the_program() {
+    let mut shop = Program::shop();
+    let found = shop.command("tail orders --key b").succeeds();
+    found.prints("bread").omits("apple");
+
+    shop.stop();
+    let refused = shop.command("tail orders --key b").exits(USAGE);
+    refused.notes("running");
+}

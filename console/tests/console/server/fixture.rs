@@ -126,6 +126,10 @@ impl Fixture {
             "seek-plan" => read(Permission::View, &format!("{group}&to=%22earliest%22")),
             "diagnosis" => read(Permission::ReadData, &format!("{group}&partition=0")),
             "records" => read(Permission::ReadData, "topic=jobs&partition=0"),
+            "search-records" => {
+                let query = format!("topic=jobs&partition=0&key={SECRET}+b");
+                read(Permission::ReadData, &query)
+            }
             "retries" | "delayed-keys" | "dead-letters" | "search-dead-letters" => {
                 read(Permission::ReadData, group)
             }

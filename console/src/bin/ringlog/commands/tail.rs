@@ -1,13 +1,14 @@
 //! `tail`.
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
 use ringlog::Error;
-use ringlog::admin::RecordView;
-use ringlog_console::protocol::GetRecords;
+use ringlog::admin::{Admin, RecordPage, RecordView};
+use ringlog_console::protocol::{GetRecords, SearchRecords};
 use serde_json::json;
 
 use super::pages::{self, PAYLOAD_PAGE};
@@ -27,6 +28,10 @@ pub(crate) struct Args {
     /// Read only this partition. Otherwise, the last records of all are merged by their timestamps
     #[arg(short, long)]
     partition: Option<u32>,
+
+    /// Print only the records with exactly this key (running program)
+    #[arg(long)]
+    key: Option<String>,
 
     /// The most records to print [default: 10, or all with --from]
     #[arg(short = 'n', long)]
@@ -64,6 +69,7 @@ struct Cursor {
 
 struct Tail<'a> {
     topic: &'a str,
+    key: Option<&'a str>,
     target: &'a Target,
     out: &'a Output,
 }
@@ -75,7 +81,12 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     }
 
     let topic = &args.topic;
-    let tail = Tail { topic, target, out };
+    let tail = Tail {
+        topic,
+        key: args.key.as_deref(),
+        target,
+        out,
+    };
     let mut cursors = tail.select(args.partition)?;
 
     if cursors.iter().all(|it| it.unread.is_empty()) && !out.is_json() {
@@ -164,12 +175,11 @@ impl Tail<'_> {
 
         for cursor in cursors {
             let end = cursor.unread.end;
-            cursor.unread.start = cursor.unread.start.max(end.saturating_sub(limit));
 
-            self.read(cursor, limit, |record| {
+            for record in self.read_last(cursor, limit)? {
                 let distance = end.saturating_sub(record.position.offset);
                 last.push((distance, record));
-            })?;
+            }
 
             // Without timestamps, this takes the same number from the end of each partition.
             last.sort_by_key(|(distance, record)| (record.timestamp, Reverse(*distance)));
@@ -180,7 +190,55 @@ impl Tail<'_> {
         for (_, record) in &last {
             self.print(record);
         }
+        if last.is_empty() && self.key.is_some() {
+            self.out.note("No retained record has this key.");
+        }
         Ok(())
+    }
+
+    /// Returns the last `limit` unread records, and leaves the cursor after them.
+    fn read_last(&self, cursor: &mut Cursor, limit: u64) -> Result<VecDeque<RecordView>> {
+        let Range { start, end } = cursor.unread;
+
+        if self.key.is_none() {
+            let mut last = VecDeque::new();
+            cursor.unread.start = start.max(end.saturating_sub(limit));
+
+            self.read(cursor, limit, |record| last.push_back(record))?;
+            return Ok(last);
+        }
+
+        // A search only goes forward, so this takes one step after another back from the end.
+        let mut last = VecDeque::new();
+        let mut step_end = end;
+        cursor.unread.start = end;
+
+        while step_end > start && (last.len() as u64) < limit {
+            let step_start = start.max(step_end.saturating_sub(Admin::MAX_SEARCHED as u64));
+            let mut step = Cursor {
+                partition: cursor.partition,
+                unread: step_start..step_end,
+            };
+
+            let wanted = limit - last.len() as u64;
+            let mut found = VecDeque::new();
+            self.read(&mut step, u64::MAX, |record| {
+                found.push_back(record);
+                if found.len() as u64 > wanted {
+                    found.pop_front();
+                }
+            })?;
+
+            // The newest records may still be being published, and `--follow` must not miss them.
+            if step_end == end {
+                cursor.unread.start = step.unread.start;
+            }
+
+            found.append(&mut last);
+            last = found;
+            step_end = step_start;
+        }
+        Ok(last)
     }
 
     fn print_unread(&self, cursors: &mut [Cursor], limit: u64) -> Result<()> {
@@ -209,24 +267,29 @@ impl Tail<'_> {
         while left > 0 && !unread.is_empty() && !self.out.is_closed() {
             let from = unread.start;
             let wanted = left.min(unread.end - from).min(PAYLOAD_PAGE as u64);
+            let page = self.read_page(*partition, from, wanted as usize)?;
 
-            let page = self.target.call(&GetRecords {
-                topic: self.topic.into(),
-                partition: *partition,
-                from: Some(from),
-                limit: wanted as usize,
-            })?;
+            // A search leaves out other keys, so only the offsets before the log's start are a gap.
+            let gap_end = self.key.map_or(u64::MAX, |_| page.retained.start);
+
+            // A search can also go beyond the unread records.
+            let end = self.key.map_or(u64::MAX, |_| unread.end);
 
             for record in page.records {
                 let offset = record.position.offset;
-                self.print_gap(*partition, unread.start..offset);
+                if offset >= end {
+                    break;
+                }
+                self.print_gap(*partition, unread.start..offset.min(gap_end));
 
                 unread.start = offset.saturating_add(1);
                 left = left.saturating_sub(1);
                 accept(record);
             }
-            self.print_gap(*partition, unread.start..page.next);
-            unread.start = unread.start.max(page.next);
+
+            let next = page.next.min(end);
+            self.print_gap(*partition, unread.start..next.min(gap_end));
+            unread.start = unread.start.max(next);
 
             // The next record is still being published.
             if unread.start <= from {
@@ -236,17 +299,39 @@ impl Tail<'_> {
         Ok(limit - left)
     }
 
+    fn read_page(&self, partition: u32, from: u64, limit: usize) -> Result<RecordPage> {
+        let topic = self.topic.into();
+
+        match self.key {
+            Some(key) => self.target.call(&SearchRecords {
+                topic,
+                partition,
+                key: key.into(),
+                from,
+                limit,
+            }),
+            None => self.target.call(&GetRecords {
+                topic,
+                partition,
+                from: Some(from),
+                limit,
+            }),
+        }
+    }
+
     fn print(&self, record: &RecordView) {
         if self.out.is_json() {
             return self.out.json(record);
         }
 
         let position = record.position.to_string();
+        let key = record.key.as_ref().map(|key| format!("key={key}  "));
         let payload = text::payload(&record.payload);
+        let line = format!("{position:8}  {}{payload}", key.unwrap_or_default());
 
         self.out.line(&match record.timestamp {
-            Some(time) => format!("{}  {position:8}  {payload}", text::precise_time(time)),
-            None => format!("{position:8}  {payload}"),
+            Some(time) => format!("{}  {line}", text::precise_time(time)),
+            None => line,
         });
     }
 
