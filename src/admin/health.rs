@@ -336,7 +336,15 @@ fn describe_storage_error(error: &StorageError) -> String {
 fn count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
 
-    format!("{number} {noun}{plural}")
+    format!("{} {noun}{plural}", with_separators(number))
+}
+
+/// Returns a number such as "12,000".
+fn with_separators(number: u64) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", with_separators(number / 1000), number % 1000),
+    }
 }
 
 pub(super) fn describe_duration(time: Duration) -> String {

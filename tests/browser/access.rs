@@ -59,3 +59,15 @@ async fn a_view_only_token_shows_health_and_explains_the_rest() {
     assert_eq!(site.statuses(&Method::POST), [0; 0]);
     browser.assert_no_errors().await;
 }
+
+#[tokio::test]
+async fn the_token_field_accepts_the_printed_link() {
+    let webhooks = Webhooks::with_dead_letters(1).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = Browser::open(&site.url).await;
+    let link = format!("{}#token={}", site.url, OPERATOR.replace('+', "%2B"));
+
+    browser.wait_for("[name=token]:focus", "").await;
+    browser.press(&(link + &Key::Enter)).await;
+    browser.wait_for("h1", "Overview").await;
+}

@@ -75,7 +75,7 @@ async fn dead_letters_need_attention_and_are_redriven_by_error_by_key_and_all_at
     let site = Site::new(&outage.broker).await;
     let browser = site.open_as(OPERATOR).await;
 
-    browser.wait_for(".attention", "1100 dead letters").await;
+    browser.wait_for(".attention", "1,100 dead letters").await;
     browser.wait_for("tbody .badge", "dead letters").await;
     browser.click(".attention a", "deliveries").await;
     browser.wait_for(".callout", "Needs attention").await;
@@ -137,4 +137,40 @@ async fn a_search_says_that_it_is_incomplete_and_can_be_continued() {
     browser.click("button", "Oldest").await;
     browser.wait_for("button", "Redrive all 5,000").await;
     browser.assert_no_errors().await;
+}
+
+#[tokio::test]
+async fn spaces_around_the_text_of_an_error_are_ignored() {
+    let outage = Outage::new(10);
+    let site = Site::new(&outage.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route(DELIVERIES)).await;
+
+    browser.click("[name=error]", "").await;
+    browser.press(" no account ").await;
+    browser.wait_for("button", "Redrive 1 matching").await;
+}
+
+#[tokio::test]
+async fn a_warning_leaves_the_pager_free_and_ends_with_its_page() {
+    let outage = Outage::new(60);
+    let site = Site::new(&outage.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.go_to(&site.route(DELIVERIES)).await;
+    browser.wait_for(".pager", "1–25 of 60").await;
+
+    let warn = r#"import("./dialog.js").then(({ notify }) =>
+        notify({ text: "A long warning. ".repeat(20), isWarning: true }))"#;
+    browser.evaluate(warn).await;
+    browser.evaluate("scrollTo(0, 100000)").await;
+
+    let edge = |selector, side| {
+        format!("document.querySelector('{selector}').getBoundingClientRect().{side}")
+    };
+    let is_free = format!("{} <= {}", edge(".pager", "bottom"), edge(".notice", "top"));
+    assert_eq!(browser.evaluate(&is_free).await, true);
+
+    browser.click("button", "Next").await;
+    browser.wait_for(".pager", "26–50 of 60").await;
+    assert_eq!(browser.count(".notice").await, 0);
 }

@@ -126,3 +126,19 @@ async fn all_groups_that_need_attention_are_counted() {
     browser.wait_for(first, "topic-7").await;
     browser.assert_no_errors().await;
 }
+
+#[tokio::test]
+async fn a_paused_group_needs_attention_once_it_has_unsettled_records() {
+    let broker = Broker::new();
+    let jobs = broker.create_topic("jobs", TopicConfig::new()).unwrap();
+    let audit = jobs.group("audit", GroupConfig::earliest()).unwrap();
+    audit.pause();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for("tbody .badge", "paused").await;
+    assert_eq!(browser.count(".attention").await, 0);
+
+    jobs.publish(7).unwrap();
+    browser.wait_for(".attention", "audit").await;
+}

@@ -301,7 +301,10 @@ export class DeadLettersTab {
 }
 
 function routeFilter() {
-  return { error: parameter("error"), key: parameter("key"), pattern: parameter("pattern") };
+  // Pasted text often has spaces around it. Those of a key can be a part of it.
+  const error = parameter("error")?.trim() || undefined;
+
+  return { error, key: parameter("key"), pattern: parameter("pattern") };
 }
 
 function isSet(filter) {

@@ -6,6 +6,7 @@ import { sentence } from "./format.js";
 import { button, callout, prose } from "./widgets.js";
 
 const NOTICE_MS = 15_000;
+const WARNING_MS = 60_000;
 
 /** The status of a change that would no longer do what the dialog has said. */
 const OUTDATED = 412;
@@ -13,9 +14,13 @@ const OUTDATED = 412;
 const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
 let noticeTimer;
+let hasPassingWarning = false;
 
-/** Shows a result in the live region. A warning stays until it is dismissed or replaced. */
-export function notify({ text, isWarning = false }) {
+/**
+ * Shows a result in the live region, for a limited time. One that `isPinned` instead stays until it
+ * is dismissed or replaced, because nothing else on the page says that it still matters.
+ */
+export function notify({ text, isWarning = false, isPinned = false }) {
   const props = { class: isWarning ? "notice warning" : "notice" };
 
   render(
@@ -24,13 +29,22 @@ export function notify({ text, isWarning = false }) {
   );
 
   clearTimeout(noticeTimer);
-  if (!isWarning) {
-    noticeTimer = setTimeout(dismissNotice, NOTICE_MS);
+  hasPassingWarning = isWarning && !isPinned;
+  if (!isPinned) {
+    noticeTimer = setTimeout(dismissNotice, isWarning ? WARNING_MS : NOTICE_MS);
   }
 }
 
 export function dismissNotice() {
+  hasPassingWarning = false;
   render(notice, null);
+}
+
+/** Removes a warning that is not pinned, because what it was about has changed. */
+export function dismissWarning() {
+  if (hasPassingWarning) {
+    dismissNotice();
+  }
 }
 
 export function closeDialog() {
@@ -75,6 +89,7 @@ class Confirmation {
 
   open() {
     Confirmation.#latest = this;
+    dismissWarning();
     this.#draw();
     dialog.showModal();
   }
@@ -174,7 +189,7 @@ class Confirmation {
       this.#failure = callout("stalled", title, text);
       this.#draw();
     } else {
-      notify({ text: [`${title}. `, text], isWarning: true });
+      notify({ text: [`${title}. `, text], isWarning: true, isPinned: true });
     }
   }
 }

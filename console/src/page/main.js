@@ -4,7 +4,7 @@
 // that describes it. `render` is called only after a `load` has succeeded.
 
 import { ApiError, hasToken, setToken } from "./api.js";
-import { closeDialog, dismissNotice } from "./dialog.js";
+import { closeDialog, dismissNotice, dismissWarning } from "./dialog.js";
 import { h, render, visible } from "./dom.js";
 import { sentence } from "./format.js";
 import { GroupView } from "./group.js";
@@ -54,6 +54,11 @@ async function poll(signal) {
 }
 
 function onSuccess() {
+  // A request that has failed during the outage would succeed now.
+  if (failure !== null) {
+    dismissWarning();
+  }
+
   loadedAt = new Date();
   failure = null;
   redraw();
@@ -136,6 +141,7 @@ function onRouteChange() {
     return;
   }
 
+  dismissWarning();
   if (routeId() !== viewId) {
     openView();
     scrollTo(0, 0);

@@ -40,7 +40,7 @@ export class OverviewView {
   }
 
   async load(signal) {
-    const search = parameter("search") ?? "";
+    const search = parameter("search")?.trim() ?? "";
     const skip = numberParameter("skip") ?? 0;
     const getPage = (skip) => get("overview", { search, skip, limit: ui.PAGE_SIZE }, signal);
 
@@ -177,6 +177,7 @@ function attentionCard({ overview, stalled_groups: stalled, groups_needing_atten
   const needsAttention = (group) =>
     group.starts_backpressure ||
     group.dead_letters > 0 ||
+    (group.paused && group.unacked > 0) ||
     ["stalled", "retrying"].includes(group.health);
 
   const groups = byUrgency(overview.groups).filter(needsAttention).slice(0, MAX_ATTENTION);

@@ -50,17 +50,23 @@ export function setParameters(changes) {
   location.replace(urlWith(changes));
 }
 
-/** Returns the token of a URL that ends with `#token=...`, and removes it from the history. */
-export function takeToken() {
-  const token = location.hash.match(/^#token=(.*)$/s)?.[1];
-  if (token === undefined) {
-    return undefined;
-  }
+/** Returns the token of a link that ends with `#token=...`, or else `undefined`. */
+export function tokenIn(link) {
+  const token = link.match(/^[^#]*#token=(.*)$/s)?.[1];
 
-  history.replaceState(null, "", overviewUrl());
   try {
-    return decodeURIComponent(token);
+    return token && decodeURIComponent(token);
   } catch {
     return token;
   }
+}
+
+/** Returns the token in the page's own URL, if it has one, and removes it from the history. */
+export function takeToken() {
+  const token = tokenIn(location.hash);
+
+  if (token !== undefined) {
+    history.replaceState(null, "", overviewUrl());
+  }
+  return token;
 }

@@ -70,7 +70,8 @@ pub struct OverviewPage {
     pub total_groups: usize,
     /// The number of those that are stalled.
     pub stalled_groups: usize,
-    /// The number of those that are stalled or retrying, have dead letters or start backpressure.
+    /// The number of those that are stalled or retrying, have dead letters, start backpressure, or
+    /// are paused with unsettled records.
     pub groups_needing_attention: usize,
 }
 
@@ -121,8 +122,9 @@ impl GetOverview {
 /// The page selects the groups that it lists by the same rule.
 fn needs_attention(group: &GroupSummary) -> bool {
     let is_failing = matches!(group.health, Health::Stalled | Health::Retrying);
+    let is_held_back = group.paused && group.unacked > 0;
 
-    is_failing || group.dead_letters > 0 || group.starts_backpressure
+    is_failing || is_held_back || group.dead_letters > 0 || group.starts_backpressure
 }
 
 /// Calls [`Admin::topic`]. The output has only one page of the partitions.

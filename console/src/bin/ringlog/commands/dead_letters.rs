@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::builder::NonEmptyStringValueParser;
+use indicatif::HumanCount;
 use ringlog::DeadLetterId;
 use ringlog::admin::{DeadLetterView, GroupDescription};
 use ringlog::stats::RedriveReport;
@@ -203,14 +204,16 @@ impl Matches {
         }
 
         let shown = &self.errors[..self.errors.len().min(MAX_ERRORS_IN_PLAN)];
+        let row = |count, text: &str| format!("{:>8}  {text}", HumanCount(count).to_string());
+
         let mut plan = vec![action];
         for error in shown {
-            plan.push(format!("{:>8}  {}", error.count, error.pattern));
+            plan.push(row(error.count, &error.pattern));
         }
 
         let others = self.count_others(shown);
         if others > 0 && !shown.is_empty() {
-            plan.push(format!("{others:>8}  with other errors"));
+            plan.push(row(others, "with other errors"));
         }
 
         plan.push(caution.into());
