@@ -18,8 +18,8 @@ use crate::config::router::MAX_KEY_NAME_LEN;
 use crate::dead_letter::DeadLetterId;
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
-use crate::stats::seek::SeekPlan;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// Inspects and controls the topics and groups of a broker by name.

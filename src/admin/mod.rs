@@ -52,7 +52,7 @@ mod transcode;
 mod views;
 
 pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
-pub use crate::stats::seek::{PartitionSeek, SeekPlan};
+pub use crate::policy::seek_plan::{PartitionSeek, SeekPlan};
 pub use handle::Admin;
 pub use payload::Payload;
 pub use views::{

@@ -8,8 +8,8 @@ use crate::broker::group::Group;
 use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
 use crate::policy::StartAt;
+use crate::policy::seek_plan::{PartitionSeek, SeekPlan};
 use crate::position::Position;
-use crate::stats::seek::{PartitionSeek, SeekPlan};
 
 /// Seeks in one partition, or in all of them.
 pub(super) fn seek(

@@ -19,8 +19,8 @@ use crate::dead_letter::DeadLetterId;
 use crate::durable::tools::{self, Destination, Directory, Seek, StoppedGroup, StoppedTopic};
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
-use crate::stats::seek::SeekPlan;
 use crate::stats::{BrokerState, Counters, Diagnosis, RedriveReport, Retry};
 use crate::time::Timestamp;
 

@@ -14,8 +14,8 @@ use crate::dead_letter::DeadLetterId;
 use crate::durable::tools::Progress;
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
-use crate::stats::seek::SeekPlan;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
 /// The names of a group and of its topic.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::progress::Progress;
 #[cfg(feature = "admin")]
-use crate::stats::seek::PartitionSeek;
+use crate::policy::seek_plan::PartitionSeek;
 
 pub(super) struct SeekEffect {
     /// The part of each run of unsettled records that is below the target. It may be empty.

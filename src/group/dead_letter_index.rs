@@ -54,7 +54,6 @@ impl DeadLetterIndex {
         }
     }
 
-    #[cfg(feature = "jetstream")]
     pub(crate) fn remove_below(&mut self, end: u64) {
         while let Some((&id, _)) = self.records.range(..end).next() {
             self.remove(id);

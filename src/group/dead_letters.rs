@@ -127,6 +127,13 @@ pub(crate) struct DeadLetterChanges {
     pub(crate) removed: RangeSet<u64>,
 }
 
+/// How the redrive of a dead letter on a server has ended.
+pub(crate) enum SettledRedrive {
+    Acked(DeadLetterId),
+    /// The record has a new dead letter.
+    Failed(DeadLetterId),
+}
+
 /// The dead letters that a durable topic has stored for a group.
 pub(crate) trait DeadLetterStore: Send + Sync {
     /// Reads and decodes a dead letter. Returns `None` if it has been removed.

@@ -9,7 +9,7 @@ use super::target::{check_start, resolve_target};
 use crate::delivery::progress::Progress;
 use crate::error::Error;
 use crate::policy::StartAt;
-use crate::stats::seek::{ConfirmedSeek, PartitionSeek};
+use crate::policy::seek_plan::{ConfirmedSeek, PartitionSeek};
 
 impl PartitionView<'_> {
     /// Returns what a seek would do now, or the error with which it would be refused.
@@ -17,11 +17,11 @@ impl PartitionView<'_> {
         let target = self.group.prepare_seek(self.index, to)?;
         check_start(to, self.log())?;
 
-        self.inspect_target(target, |progress, offset, (_, end)| {
+        self.inspect_target(target, |progress, offset, (start, end)| {
             self.check_seek(target, &progress.window, offset, end)?;
 
             let requested = requested_offset(target, offset, end, &progress.window);
-            Ok(progress.plan_seek(self.index, requested, offset))
+            Ok(progress.plan_seek(self.index, keep_from(requested, offset, start), offset))
         })
     }
 
@@ -57,12 +57,7 @@ impl PartitionView<'_> {
         offset: u64,
         (start, end): (u64, u64),
     ) -> Result<PartitionSeek, Error> {
-        // A plan can come from a client, and must not keep a record that the log still has.
-        let keep_from = if offset == start {
-            seek.shown.keep_from.min(offset)
-        } else {
-            offset
-        };
+        let keep_from = keep_from(seek.shown.keep_from, offset, start);
         let now = progress.plan_seek(self.index, keep_from, offset);
 
         // A group that has passed the target needs a new plan, and not advice on replaying.
@@ -95,5 +90,15 @@ impl PartitionView<'_> {
 
             read(progress, offset, (start.offset, end))
         })
+    }
+}
+
+/// Returns the offset from which a seek to `offset` keeps the copies in the retry queue. It keeps
+/// only those that the log has lost, whatever a client has `requested` in its plan.
+fn keep_from(requested: u64, offset: u64, log_start: u64) -> u64 {
+    if offset == log_start {
+        requested.min(offset)
+    } else {
+        offset
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::dead_letter_index::FailedRecord;
-use super::partition::SettledRedrive;
+use super::dead_letters::SettledRedrive;
 use super::state::{GroupState, PartitionView};
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
@@ -37,7 +37,6 @@ pub(crate) struct PreparedRedrive {
     record: RedrivenRecord,
 }
 
-#[cfg(feature = "jetstream")]
 impl PreparedRedrive {
     pub(crate) fn failed_record(&self) -> FailedRecord {
         FailedRecord::of(dead_letter_of(&self.record.copy))

@@ -25,11 +25,12 @@ use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::dead_letter::DeadLetterId;
 use crate::error::StorageError;
-use crate::group::{GroupState, PreparedRedrive, SettledRedrive};
+use crate::group::dead_letters::SettledRedrive;
+use crate::group::{GroupState, PreparedRedrive};
 use crate::position::Position;
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
-/// The most dead letters that one task reads, and that it deletes. A task that fails starts again.
+/// The most requests that one task starts, and that it finishes. A task that fails starts again.
 const MAX_PER_TASK: usize = 128;
 
 /// What a caller knows about a dead letter before it has read the partition's entry.
@@ -273,7 +274,7 @@ async fn read(
     requests: Vec<(DeadLetterId, u64)>,
 ) -> Result<Vec<(DeadLetterId, Option<Found>)>, StorageError> {
     if !requests.is_empty() {
-        stream.duplicates.lock().await.update(stream).await?;
+        index_new_dead_letters(stream).await?;
     }
 
     let mut read = Vec::new();
@@ -290,4 +291,27 @@ async fn read(
         read.push((id, found));
     }
     Ok(read)
+}
+
+/// A call that fails or is cancelled keeps what it has read.
+async fn index_new_dead_letters(stream: &DeadLetterStream) -> Result<(), StorageError> {
+    let mut known = stream.duplicates.lock().await;
+
+    // Otherwise the index would grow for as long as the process runs.
+    if let Some(oldest) = stream.page(None, 1).await?.first().and_then(|it| it.id) {
+        known.forget_before(oldest);
+    }
+
+    // The end is fixed, so that members which keep failing cannot prolong the call.
+    let end = stream.last_sequence().await?;
+
+    while known.last().is_none_or(|last| last.0 < end) {
+        let page = stream.page(known.last(), MAX_PER_TASK).await?;
+        known.add(&page);
+
+        if page.len() < MAX_PER_TASK {
+            break;
+        }
+    }
+    Ok(())
 }

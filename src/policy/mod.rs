@@ -1,6 +1,8 @@
 //! Settings that choose between behaviors.
 
 pub(crate) mod retry;
+#[cfg(feature = "admin")]
+pub(crate) mod seek_plan;
 
 use std::time::Duration;
 

@@ -30,8 +30,6 @@
 pub(crate) mod close_report;
 mod record_error;
 pub(crate) mod redrive;
-#[cfg(feature = "admin")]
-pub(crate) mod seek;
 mod waiting;
 
 use std::fmt;

@@ -229,3 +229,16 @@ async fn a_view_only_token_can_read_a_plan_and_cannot_apply_it() {
     assert_eq!(site.statuses(&Method::POST), [StatusCode::FORBIDDEN]);
     assert_eq!(counted(&group), (0, 0));
 }
+
+#[tokio::test]
+async fn a_plan_keeps_all_digits_of_its_offsets() {
+    let jobs = Jobs::new();
+    let site = Site::new(&jobs.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    let script = r#"import("./api.js").then(({ toJson }) => toJson({ offset: 2n ** 60n + 1n }))"#;
+    assert_eq!(
+        browser.evaluate(script).await,
+        r#"{"offset":1152921504606846977}"#
+    );
+}

@@ -45,7 +45,7 @@ export function post(route, body, idempotencyKey) {
   return request(`api/${route}`, {
     method: "POST",
     headers: { "Content-Type": "application/json", "Idempotency-Key": idempotencyKey },
-    body: JSON.stringify(body),
+    body: toJson(body),
   });
 }
 
@@ -101,4 +101,13 @@ function parseJson(text) {
     const isBig = typeof value === "string" && value.startsWith(BIG_INTEGER_PREFIX);
     return isBig ? BigInt(value.slice(BIG_INTEGER_PREFIX.length)) : value;
   });
+}
+
+/** Does the reverse of `parseJson`. */
+export function toJson(value) {
+  const quoted = JSON.stringify(value, (_, part) =>
+    typeof part === "bigint" ? `${BIG_INTEGER_PREFIX}${part}` : part,
+  );
+
+  return quoted.replace(new RegExp(`"${BIG_INTEGER_PREFIX}(-?\\d+)"`, "g"), "$1");
 }

@@ -274,9 +274,7 @@ function mostRelevantTab(summary) {
 
 function partitionTable({ summary, partitions }) {
   const committed = ({ partition, committed: offset, end }) =>
-    offset < end
-      ? ui.recordLink(summary.topic, { partition, offset }, format.number(offset))
-      : format.number(offset);
+    offset < end ? ui.recordLink(summary.topic, { partition, offset }, offset) : offset;
 
   // Only the partitions of a remote topic have owners.
   const owner = {
@@ -293,7 +291,7 @@ function partitionTable({ summary, partitions }) {
     ui.numberColumn("In flight", (row) => row.in_flight),
     ui.numberColumn("Retries", (row) => row.waiting),
     { label: "Committed", style: "number", cell: committed },
-    { label: "End", style: "number", cell: (row) => format.number(row.end) },
+    { label: "End", style: "number", cell: (row) => row.end },
   ];
   return ui.table("Partitions", columns, partitions, (row) => row.partition);
 }

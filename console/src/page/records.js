@@ -105,7 +105,7 @@ export class RecordReader {
       return ui.emptyState("The records cannot be read", reason);
     }
 
-    const offsets = { label: "Offset", cell: (record) => format.number(record.position.offset) };
+    const offsets = { label: "Offset", cell: (record) => record.position.offset };
     const records =
       page.records.length > 0
         ? recordTable(page.records, now, offsets)
@@ -140,20 +140,15 @@ export class RecordReader {
   /** Keeps a reader from mistaking the first record for the one that a link has asked for. */
   #removedNote() {
     const { from, page } = this.#loaded;
-    const { start } = page.retained;
-    if (from === undefined || from >= start) {
-      return null;
-    }
+    const note = `Offset ${from} is no longer retained. The log starts at ${page.retained.start}.`;
 
-    const removed = `Offset ${format.number(from)} is no longer retained.`;
-    return h("p", { class: "card-note" }, `${removed} The log starts at ${format.number(start)}.`);
+    return from < page.retained.start && h("p", { class: "card-note" }, note);
   }
 
   #pager() {
     const { retained, records, next } = this.#loaded.page;
     const first = records[0]?.position.offset ?? next;
-    const last = records.at(-1)?.position.offset;
-    const summary = records.length > 0 && `Offsets ${format.number(first)}–${format.number(last)}`;
+    const summary = records.length > 0 && `Offsets ${first}–${records.at(-1).position.offset}`;
 
     // The log may have grown since this page was read, so any page with records has a next one.
     return ui.pager(

@@ -1,6 +1,6 @@
 // The dialog that moves a group. It shows the broker's plan for the seek, and sends that plan back.
 
-import { get } from "./api.js";
+import { get, toJson } from "./api.js";
 import { confirmChange, notify } from "./dialog.js";
 import { h } from "./dom.js";
 import * as format from "./format.js";
@@ -115,7 +115,7 @@ class SeekForm {
     }
     if (target === "offset" && !/^\d+$/.test(offset)) {
       const { start, end } = this.#topic.partitions[Number(partition)];
-      return `Choose an offset from ${format.number(start)} to ${format.number(end)}.`;
+      return `Choose an offset from ${start} to ${end}.`;
     }
     return undefined;
   }
@@ -123,14 +123,14 @@ class SeekForm {
   #request() {
     const { target, partition, offset, time } = this.#values;
 
-    // A `Number` would round the nanoseconds, and so could pass over the record at that time.
-    let to = `"${target}"`;
+    // A `Number` would round a large offset, and the nanoseconds of any time.
+    let to = target;
     if (target === "offset") {
-      to = `{"offset":${BigInt(offset)}}`;
+      to = { offset: BigInt(offset) };
     } else if (target === "time") {
-      to = `{"time":${BigInt(Math.max(new Date(time).getTime(), 0)) * 1_000_000n}}`;
+      to = { time: BigInt(Math.max(new Date(time).getTime(), 0)) * 1_000_000n };
     }
-    return { ...this.#names, partition: partition || undefined, to };
+    return { ...this.#names, partition: partition || undefined, to: toJson(to) };
   }
 
   render() {
@@ -189,11 +189,11 @@ class SeekForm {
     const { target, offset } = this.#values;
     const { partitions, replayed, is_to_earliest: isToEarliest } = this.plan;
     const [first] = partitions;
-    const isRemoved = target === "offset" && Number(offset) < first.offset;
+    const isRemoved = target === "offset" && BigInt(offset) < first.offset;
 
     return [
-      partitions.length === 1 && `The group is at offset ${format.number(first.committed)}. `,
-      isRemoved && `Offset ${format.number(Number(offset))} is no longer retained. `,
+      partitions.length === 1 && `The group is at offset ${first.committed}. `,
+      isRemoved && `Offset ${offset} is no longer retained. `,
       isToEarliest
         ? "The group continues at the earliest record that is retained when you confirm."
         : describePositions(this.plan),

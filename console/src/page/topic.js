@@ -104,8 +104,8 @@ export class TopicView {
     };
     const columns = [
       { label: "Partition", cell: link },
-      { label: "Start", style: "number", cell: (row) => format.number(row.start) },
-      { label: "End", style: "number", cell: (row) => format.number(row.end) },
+      { label: "Start", style: "number", cell: (row) => row.start },
+      { label: "End", style: "number", cell: (row) => row.end },
     ];
 
     return ui.card(

@@ -12,13 +12,13 @@ use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::checkpoint::Resumed;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
+#[cfg(feature = "admin")]
+use crate::policy::seek_plan::PartitionSeek;
 use crate::position::LogStart;
 #[cfg(feature = "admin")]
 use crate::position::Position;
 #[cfg(feature = "admin")]
 use crate::stats::Retry;
-#[cfg(feature = "admin")]
-use crate::stats::seek::PartitionSeek;
 
 /// The state in which a group would resume one partition.
 pub(crate) struct ResumedPartition {

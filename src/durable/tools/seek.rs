@@ -30,7 +30,7 @@ use crate::durable::group::save_checkpoint;
 use crate::durable::store::Change;
 use crate::error::Error;
 use crate::policy::StartAt;
-use crate::stats::seek::{PartitionSeek, SeekPlan};
+use crate::policy::seek_plan::{PartitionSeek, SeekPlan};
 use crate::time::Timestamp;
 
 #[derive(Clone, Copy)]

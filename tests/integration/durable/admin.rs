@@ -214,8 +214,13 @@ fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
                     dead_letters,
                 ));
             }
-            let records = admin.records("t", 1, Some(2), 7)?;
-            Ok((admin.topic("t")?, records, groups))
+
+            // Only the program has the key function.
+            let mut topic = admin.topic("t")?;
+            let mut page = admin.records("t", 1, Some(2), 7)?;
+            topic.has_keys = false;
+            page.records.iter_mut().for_each(|record| record.key = None);
+            Ok((topic, page, groups))
         };
 
         let expected = read_all(&live)?;

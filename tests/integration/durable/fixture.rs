@@ -254,7 +254,10 @@ fn several_dead_letters_of_one_record_are_readable_and_are_redriven_once() -> Te
     assert_eq!(group.redrive([ids[4]])?.accepted, 1);
     assert_eq!(consume(&mut consumer), [1]);
     assert_eq!(group.redrive(dead_letter_ids(&group))?.accepted, 6);
-    assert_eq!(consume(&mut consumer), [0, 2]);
+
+    let mut rest = consume(&mut consumer);
+    rest.sort();
+    assert_eq!(rest, [0, 2]);
 
     topic.flush()?;
     let stored = stored_topics(simulator.broker())?.remove(0);

@@ -4,7 +4,7 @@ use ringlog::admin::{Admin, RecordPage};
 use ringlog::testing::Simulator;
 use ringlog::{GroupConfig, TopicConfig};
 
-use crate::support::local_backends::BACKENDS;
+use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::*;
 
 fn offsets(page: &RecordPage) -> Vec<u64> {
@@ -23,7 +23,9 @@ fn search_examines_a_limited_number_of_records_and_can_be_continued() -> TestRes
 
         // A durable topic has the first records on disk, and the last ones only in its ring.
         topic.publish_batch(&mut (0..6000).collect())?;
-        topic.flush()?;
+        if backend == Backend::Disk {
+            topic.flush()?;
+        }
         topic.publish_batch(&mut (6000..6010).collect())?;
 
         let last = admin.records("t", 0, None, 11)?.records;

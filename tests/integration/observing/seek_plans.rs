@@ -51,7 +51,7 @@ fn plan_has_the_counters_of_its_seek_for_every_target() {
                 topic.publish_to(0, value)?;
                 topic.publish_to(1, value)?;
             }
-            topic.flush()?;
+            simulator.run_until_idle();
 
             let middle = admin.records("t", 0, Some(5), 1)?.records[0].timestamp;
             let middle = middle.unwrap();

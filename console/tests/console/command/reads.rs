@@ -78,7 +78,8 @@ fn tail_prints_the_last_records_or_those_from_an_offset() {
         let run = |line| shop.command(line).succeeds();
         let values = |line| run(line).each("/payload/value");
 
-        run("tail orders").prints(r#"Z 0@2 "cheese""#);
+        let key = if shop.is_running() { "key=c " } else { "" };
+        run("tail orders").prints(&format!(r#"Z 0@2 {key}"cheese""#));
         assert_eq!(values("tail orders -n 2 --json"), ["bread", "cheese"]);
         assert_eq!(values("tail orders --from 1 --json"), ["bread", "cheese"]);
         assert_eq!(values("tail orders --from earliest -n 1 --json"), ["apple"]);

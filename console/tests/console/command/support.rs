@@ -254,7 +254,7 @@ impl Program {
     pub(super) fn command(&self, line: &str) -> Command {
         let mut command = ringlog("");
 
-        if self.server.is_some() {
+        if self.is_running() {
             command.env("RINGLOG_URL", self.url());
             command.env("RINGLOG_TOKEN", TOKEN);
         } else {
@@ -265,6 +265,10 @@ impl Program {
             .args(line.split_whitespace())
             .current_dir(&self.root);
         command
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.server.is_some()
     }
 
     pub(super) fn stop(&mut self) {

@@ -13,11 +13,12 @@ async fn every_page_has_a_limit() {
 
     for name in routes() {
         let (_, call) = fixture.example(name);
-        if call.method == "POST" || ["diagnosis", "history", "unopened-groups"].contains(&name) {
+        let without_pages = ["diagnosis", "history", "seek-plan", "unopened-groups"];
+        if call.method == "POST" || without_pages.contains(&name) {
             continue;
         }
 
-        let has_payloads = name == "records" || name.ends_with("dead-letters");
+        let has_payloads = name.ends_with("records") || name.ends_with("dead-letters");
         let max = if has_payloads { 100 } else { 1000 };
 
         for (limit, status) in [(max, 200), (max + 1, 422)] {

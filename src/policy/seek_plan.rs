@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::StartAt;
 use crate::error::Error;
-use crate::policy::StartAt;
 
 /// The offsets to which a seek moves a group, and the records that it skips and repeats.
 ///
