@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::health::report_dead_letters;
+use super::page::{self, Selection};
 use super::running::Running;
 use super::target::{GroupName, Target};
 use super::views::{
@@ -13,9 +14,11 @@ use super::views::{
 };
 use crate::backend::catalog::StoredTopicInfo;
 use crate::broker::handle::Broker;
+use crate::config::router::MAX_KEY_NAME_LEN;
 use crate::dead_letter::DeadLetterId;
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
@@ -48,6 +51,9 @@ impl Admin {
     /// kilobytes of memory.
     pub const MAX_PAYLOADS: usize = 100;
 
+    /// The most records that one call of [`search_records`](Self::search_records) examines.
+    pub const MAX_SEARCHED: usize = page::MAX_SEARCHED;
+
     /// The default time without progress after which a partition counts as stalled.
     pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
@@ -66,13 +72,14 @@ impl Admin {
     ///
     /// The results are what a broker would find if it started now, so they leave out the records
     /// that are older than their topic's [`max_age`](crate::TopicConfig::max_age). They lack what
-    /// only the program knows: formatters, the keys of dead letters, counters, stages and outputs.
+    /// only the program knows: formatters, the keys of records and dead letters, counters, stages and outputs.
     /// Reading changes no byte. As with a [`Directory`](crate::durable::Directory), a broker cannot
     /// open the directory while a handle is reading it.
     ///
     /// [`seek`](Self::seek) has the effect that it has in a running broker, and changes all
     /// partitions in one transaction. It refuses [`StartAt::Committed`], a group that
-    /// [drops records](crate::Overflow), and one that resumes from its own offset store. The other
+    /// [drops records](crate::Overflow), and one that resumes from its own offset store.
+    /// [`pause`](Self::pause) and [`resume`](Self::resume) take effect at the next start. The other
     /// changes and [`diagnose`](Self::diagnose) return [`Error::InvalidConfig`].
     ///
     /// # Errors
@@ -186,7 +193,7 @@ impl Admin {
     /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
     /// A page can thus have fewer records than `limit`, although more follow it.
     ///
-    /// A stored record is decoded only for a formatter.
+    /// A stored record is decoded only for a formatter or a key function.
     pub fn records(
         &self,
         topic: &str,
@@ -196,7 +203,64 @@ impl Admin {
     ) -> Result<RecordPage, Error> {
         check_page("limit", limit, Self::MAX_PAYLOADS)?;
 
-        self.0.records(topic, partition, from, limit)
+        let selection = Selection {
+            partition,
+            from,
+            limit,
+            key: None,
+        };
+        self.0.records(topic, selection)
+    }
+
+    /// Returns up to `limit` of a partition's [records](Self::records) that have a key, from an
+    /// offset on.
+    ///
+    /// Keys have no index, so one call examines at most [`MAX_SEARCHED`](Self::MAX_SEARCHED) records.
+    /// Continue at the page's `next` until that reaches the end of the log, even after an empty page.
+    ///
+    /// Only the first 128 characters of a key count. A record that cannot be read or decoded has no
+    /// key, and is left out.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the topic has no [key function](crate::TopicConfig::key),
+    /// and for the directory of a stopped program.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// # use ringlog::*;
+    ///
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<(String, u32)>::new().key(|(customer, _)| customer);
+    /// let orders = broker.create_topic("orders", config)?;
+    /// orders.publish(("ada".into(), 7))?;
+    /// orders.publish(("bob".into(), 8))?;
+    ///
+    /// let page = Admin::new(&broker).search_records("orders", 0, "bob", 0, 10)?;
+    /// assert_eq!(page.records[0].position.offset, 1);
+    /// assert_eq!(page.next, page.retained.end);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn search_records(
+        &self,
+        topic: &str,
+        partition: u32,
+        key: &str,
+        from: u64,
+        limit: usize,
+    ) -> Result<RecordPage, Error> {
+        check_page("limit", limit, Self::MAX_PAYLOADS)?;
+
+        let key = String::from_iter(key.chars().take(MAX_KEY_NAME_LEN));
+        let selection = Selection {
+            partition,
+            from: Some(from),
+            limit,
+            key: Some(&key),
+        };
+        self.0.records(topic, selection)
     }
 
     /// Returns up to `limit` of a topic's [delayed](crate::Topic::publish_after) records, after the
@@ -285,13 +349,24 @@ impl Admin {
 /// # Ok::<(), Error>(())
 /// ```
 impl Admin {
-    /// Does what [`Group::pause`](crate::Group::pause) does. On a remote topic, the members of
-    /// other processes continue.
+    /// Stops delivering records to a group, as [`Group::pause`](crate::Group::pause) does.
+    ///
+    /// If a durable topic stores the group, this waits until the pause is on disk. It then survives
+    /// restarts, backups, compactions and salvages, and only [`resume`](Self::resume) ends it.
+    ///
+    /// The pause of any other group also ends with [`Group::resume`](crate::Group::resume), or with
+    /// the broker. On a remote topic, the members of other processes continue.
+    ///
+    /// # Errors
+    ///
+    /// For a stored group, returns [`Error::Closed`] after a close, and the errors of
+    /// [`Topic::flush`](crate::Topic::flush). The change then holds only until a restart.
     pub fn pause(&self, topic: &str, group: &str) -> Result<(), Error> {
         self.0.set_paused(GroupName { topic, group }, true)
     }
 
-    /// Does what [`Group::resume`](crate::Group::resume) does.
+    /// Ends an operator's [pause](Self::pause), and also that of
+    /// [`Group::pause`](crate::Group::pause). It waits and fails as `pause` does.
     pub fn resume(&self, topic: &str, group: &str) -> Result<(), Error> {
         self.0.set_paused(GroupName { topic, group }, false)
     }
@@ -309,12 +384,90 @@ impl Admin {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        if partition.is_none() && matches!(to, StartAt::Offset(_)) {
-            let has_one = self.topic(topic)?.summary.partitions == 1;
-            Error::require(has_one, "partition", "a seek to an offset needs one")?;
-        }
+        self.require_partition(topic, partition, to)?;
 
         self.0.seek(GroupName { topic, group }, partition, to)
+    }
+
+    /// Returns what [`seek`](Self::seek) would do now, and changes nothing. To ask an operator
+    /// first, show the plan, and then pass it to [`apply_seek`](Self::apply_seek).
+    ///
+    /// An offset that is no longer retained stands for the start of the log, and the plan has that
+    /// offset instead. On a remote topic, the counts reflect what the owners have committed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which `seek` would be refused, or [`Error::OffsetOutOfRange`] for an
+    /// offset beyond the end of the log.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::admin::Admin;
+    /// # use ringlog::*;
+    ///
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let admin = Admin::new(&broker);
+    /// jobs.publish(7)?;
+    /// let plan = admin.plan_seek("jobs", "workers", None, StartAt::Latest)?;
+    /// assert_eq!((plan.skipped, plan.replayed), (1, 0));
+    ///
+    /// // The plan does not cover this record, so the seek does not skip it.
+    /// jobs.publish(8)?;
+    /// admin.apply_seek("jobs", "workers", &plan)?;
+    /// assert_eq!(workers.lag()?, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn plan_seek(
+        &self,
+        topic: &str,
+        group: &str,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        self.require_partition(topic, partition, to)?;
+
+        self.0.plan_seek(GroupName { topic, group }, partition, to)
+    }
+
+    /// Seeks to the offsets of a plan that [`plan_seek`](Self::plan_seek) has returned for this
+    /// group, and returns what that has done. See that method for an example.
+    ///
+    /// If the plan repeats records, the seek also repeats those that the group has settled since.
+    /// A plan for [`StartAt::Earliest`] goes to the record that is the earliest now.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutdatedSeekPlan`], and moves nothing, if an offset of the plan is no longer
+    /// retained, if the seek would skip more records in a partition than the plan says, or if it
+    /// would repeat records although the plan repeats none. On a remote topic, that check does not
+    /// see what an owner settles during the call.
+    ///
+    /// Also returns the errors of [`seek`](Self::seek). Among them is [`Error::PartialSeek`], if the
+    /// plan becomes outdated after the first partition has moved.
+    pub fn apply_seek(&self, topic: &str, group: &str, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        let is_ordered = plan
+            .partitions
+            .is_sorted_by(|a, b| a.partition < b.partition);
+        Error::require(is_ordered, "plan", "its partitions must be in index order")?;
+
+        self.0.apply_seek(GroupName { topic, group }, plan)
+    }
+
+    fn require_partition(
+        &self,
+        topic: &str,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<(), Error> {
+        if partition.is_some() || !matches!(to, StartAt::Offset(_)) {
+            return Ok(());
+        }
+
+        let has_one = self.topic(topic)?.summary.partitions == 1;
+        Error::require(has_one, "partition", "a seek to an offset needs one")
     }
 
     /// Does what [`Group::retry_now`](crate::Group::retry_now) does.

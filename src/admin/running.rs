@@ -5,9 +5,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::health::{report_damage, storage_problem};
-use super::page::{collect_delayed_keys, collect_retries};
+use super::page::{Selection, collect_delayed_keys, collect_retries};
 use super::records::{read_page, view_dead_letter};
 use super::remote::ServerAnswers;
+use super::seek;
 use super::stalls::Stalls;
 use super::survey::Survey;
 use super::target::{GroupName, Target};
@@ -27,6 +28,7 @@ use crate::dead_letter::DeadLetterId;
 use crate::error::Error;
 use crate::executor::mode::{Mode, complete};
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 use crate::sync::ArcCell;
@@ -168,14 +170,8 @@ impl Target for Running {
         self.find_group(name)?.diagnose(partition)
     }
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error> {
-        read_page(&self.find_topic(topic)?, partition, from, limit)
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error> {
+        read_page(&self.find_topic(topic)?, selection)
     }
 
     fn delayed_records(
@@ -228,8 +224,24 @@ impl Target for Running {
     }
 
     fn set_paused(&self, name: GroupName<'_>, paused: bool) -> Result<(), Error> {
-        self.find_group(name)?.inner.set_paused(paused);
-        Ok(())
+        let handle = self.find_group(name)?;
+        let group = &handle.inner;
+
+        if !group.settings.is_stored() {
+            group.set_paused(paused);
+            return Ok(());
+        }
+
+        group.set_paused_by_operator(paused);
+        if !paused {
+            group.set_paused(false);
+        }
+
+        // A group becomes read-only before its last checkpoint, which otherwise has this change.
+        if group.dead_letters.is_read_only() {
+            return Err(handle.topic.explain_closed(Error::Closed));
+        }
+        complete(handle.topic.backend.flush(handle.waits(Mode::Block)))
     }
 
     fn seek(
@@ -238,24 +250,20 @@ impl Target for Running {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        let group = self.find_group(name)?;
-        let partitions = match partition {
-            Some(partition) => vec![partition],
-            None => group.inner.partitions().collect(),
-        };
+        seek::seek(&self.find_group(name)?, partition, to)
+    }
 
-        let mut positions = Vec::new();
-        for partition in partitions {
-            match group.seek(partition, to) {
-                Ok(offset) => positions.push(Position { partition, offset }),
-                Err(error) if positions.is_empty() => return Err(error),
-                Err(error) => {
-                    let cause = Arc::new(error);
-                    return Err(Error::PartialSeek { partition, cause });
-                }
-            }
-        }
-        Ok(positions)
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        seek::plan(&self.find_group(name)?, partition, to)
+    }
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        seek::apply(&self.find_group(name)?, plan)
     }
 
     fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {

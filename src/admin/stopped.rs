@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use super::health::Assessment;
-use super::page::{PageBuilder, collect_delayed_keys, collect_retries};
+use super::page::{Content, PageBuilder, Selection, collect_delayed_keys, collect_retries};
 use super::payload::Payload;
 use super::records::shorten_error;
 use super::target::{GroupName, Target};
@@ -16,9 +16,10 @@ use super::views::{
 use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
 use crate::backend::dead_letter::DeadLetterRow;
 use crate::dead_letter::DeadLetterId;
-use crate::durable::tools::{self, Directory, Seek, StoppedGroup, StoppedTopic};
+use crate::durable::tools::{self, Destination, Directory, Seek, StoppedGroup, StoppedTopic};
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
 use crate::stats::{BrokerState, Counters, Diagnosis, RedriveReport, Retry};
 use crate::time::Timestamp;
@@ -28,8 +29,8 @@ const ROLLED_BACK: &str = "The last transaction in the data file is incomplete o
 
 pub(super) struct Stopped {
     path: PathBuf,
-    /// `None` after a seek, which has had to release it. A call keeps this locked, so that a seek
-    /// does not find the directory in use.
+    /// `None` after a change, which has had to release it. A call keeps this locked, so that a
+    /// change does not find the directory in use.
     directory: Mutex<Option<Directory>>,
     /// Whether the file's last transaction was ignored. The file no longer shows this after a seek.
     was_rolled_back: bool,
@@ -80,6 +81,30 @@ impl Stopped {
         read: impl FnOnce(StoppedGroup<'_>) -> Result<R, Error>,
     ) -> Result<R, Error> {
         self.read_topic(name.topic, |topic| read(topic.group(name.group)?))
+    }
+
+    /// Runs `change` on the directory's path, unless `check` fails. A refusal thus changes no byte.
+    fn write<R>(
+        &self,
+        check: impl FnOnce(&Directory) -> Result<(), Error>,
+        change: impl FnOnce(&Path) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let mut slot = self.lock();
+        check(self.reopen(&mut slot)?)?;
+
+        // A reader's lock excludes a writer. Opening verifies the whole file, so the directory is
+        // opened for reading again only if another call follows.
+        *slot = None;
+        change(&self.path)
+    }
+
+    fn move_group(&self, name: GroupName<'_>, to: Destination<'_>) -> Result<SeekPlan, Error> {
+        let seek = seek_of(name, to);
+
+        self.write(
+            |directory| directory.plan_seek(seek).map(drop),
+            |path| Directory::seek(path, seek),
+        )
     }
 }
 
@@ -143,20 +168,21 @@ impl Target for Stopped {
         Err(needs_broker("diagnose"))
     }
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error> {
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error> {
+        let reason = "it needs a running broker, because only the program has the key function";
+        Error::require(selection.key.is_none(), "key", reason)?;
+
         self.read_topic(topic, |topic| {
+            let partition = selection.partition;
             let retained = topic.retained(partition)?;
-            let mut page = PageBuilder::new(partition, retained, from, limit, topic.oldest_time());
+            let mut page = PageBuilder::new(selection, retained, topic.oldest_time());
 
             while let Some(offsets) = page.missing() {
                 let read = topic.read(partition, offsets)?;
-                page.extend(read, |bytes| Payload::from_stored(topic.codec(), bytes));
+                page.extend(read, |bytes| {
+                    let payload = Payload::from_stored(topic.codec(), bytes);
+                    Some(Content::without_key(payload))
+                });
             }
             Ok(page.finish())
         })
@@ -214,8 +240,18 @@ impl Target for Stopped {
         })
     }
 
-    fn set_paused(&self, _: GroupName<'_>, paused: bool) -> Result<(), Error> {
-        Err(needs_broker(if paused { "pause" } else { "resume" }))
+    fn set_paused(&self, name: GroupName<'_>, paused: bool) -> Result<(), Error> {
+        let GroupName { topic, group } = name;
+
+        self.write(
+            |directory| {
+                directory
+                    .topic_at(topic, wall_time())?
+                    .group(group)
+                    .map(drop)
+            },
+            |path| Directory::set_paused(path, topic, group, paused),
+        )
     }
 
     fn seek(
@@ -224,21 +260,37 @@ impl Target for Stopped {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        let seek = Seek {
-            topic: name.topic,
-            group: name.group,
-            partition,
-            to,
-            now: wall_time(),
-        };
+        let done = self.move_group(name, Destination::Target(partition, to))?;
 
-        let mut slot = self.lock();
-        self.reopen(&mut slot)?.check_seek(seek)?;
+        let positions = done.partitions.iter().map(|seek| Position {
+            partition: seek.partition,
+            offset: seek.offset,
+        });
+        Ok(positions.collect())
+    }
 
-        // A reader's lock excludes a writer. Opening verifies the whole file, so the directory is
-        // opened for reading again only if another call follows.
-        *slot = None;
-        Directory::seek(&self.path, seek)
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error> {
+        let seek = seek_of(name, Destination::Target(partition, to));
+        let plan = self.read(|directory| directory.plan_seek(seek))?;
+
+        if let (StartAt::Offset(offset), [only]) = (to, &plan.partitions[..]) {
+            let retained = self.read_topic(name.topic, |topic| topic.retained(only.partition))?;
+
+            if offset > retained.end {
+                let valid = retained.start..=retained.end;
+                return Err(Error::OffsetOutOfRange { offset, valid });
+            }
+        }
+        Ok(plan)
+    }
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error> {
+        self.move_group(name, Destination::Plan(plan))
     }
 
     fn retry_now(&self, _: GroupName<'_>, _: Position) -> Result<bool, Error> {
@@ -269,6 +321,15 @@ impl Target for Stopped {
     }
 }
 
+fn seek_of<'a>(name: GroupName<'a>, to: Destination<'a>) -> Seek<'a> {
+    Seek {
+        topic: name.topic,
+        group: name.group,
+        to,
+        now: wall_time(),
+    }
+}
+
 fn wall_time() -> Timestamp {
     SystemTime::now().into()
 }
@@ -293,6 +354,7 @@ fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
     TopicDescription {
         summary,
         partitions,
+        has_keys: false,
         replay_refusal: None,
     }
 }
@@ -303,6 +365,7 @@ fn describe_group(
     info: &StoredGroupInfo,
 ) -> Result<GroupDescription, Error> {
     let group = topic.group(&info.name)?;
+    let paused = group.is_paused()?;
 
     let mut partitions = Vec::new();
     let mut delayed_keys = 0;
@@ -311,7 +374,7 @@ fn describe_group(
         delayed_keys += state.delayed_keys().len() as u64;
 
         let unacked = state.unsettled_below(retained.end);
-        let assessment = assess(unacked);
+        let assessment = assess(unacked, paused);
 
         partitions.push(PartitionDescription {
             partition,
@@ -328,7 +391,7 @@ fn describe_group(
     }
 
     let unacked = total(&partitions, |partition| partition.unacked);
-    let assessment = assess(unacked);
+    let assessment = assess(unacked, paused);
 
     let summary = GroupSummary {
         topic: topic_info.name.clone(),
@@ -345,7 +408,7 @@ fn describe_group(
         dead_letters: info.dead_letters.expect("a directory counts them"),
         counters: Counters::default(),
         members: 0,
-        paused: false,
+        paused,
         after: Vec::new(),
         outputs: Vec::new(),
         starts_backpressure: false,
@@ -355,6 +418,7 @@ fn describe_group(
         time: topic.now,
         summary,
         order: info.order.expect("a directory stores it"),
+        stores_pause: true,
         members: Vec::new(),
         partitions,
     })
@@ -365,7 +429,11 @@ fn total<T>(items: &[T], number: impl Fn(&T) -> u64) -> u64 {
     items.iter().map(number).fold(0, u64::saturating_add)
 }
 
-fn assess(unacked: u64) -> Assessment {
+fn assess(unacked: u64, is_paused: bool) -> Assessment {
+    if is_paused {
+        let reason = "The program is not running, and the group stays paused when it starts.";
+        return Assessment::new(Health::Paused, reason);
+    }
     if unacked == 0 {
         let reason = "Every record is settled, and the program is not running.";
         return Assessment::new(Health::Idle, reason);

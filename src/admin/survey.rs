@@ -121,6 +121,7 @@ impl<'a> Survey<'a> {
         Ok(TopicDescription {
             summary,
             partitions,
+            has_keys: entry.presenter.has_keys(),
             replay_refusal: topic.topic.replay_refusal(),
         })
     }
@@ -219,6 +220,7 @@ impl<'a> Survey<'a> {
             time: self.now,
             summary,
             order: group.settings.window.order,
+            stores_pause: group.settings.is_stored(),
             members: stats.members,
             partitions,
         })

@@ -3,6 +3,7 @@
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 use std::path::Path;
 
+use super::page::Selection;
 use super::views::{
     DeadLetterView, DelayedKey, DelayedRecordView, GroupDescription, Overview, RecordPage,
     TopicDescription,
@@ -13,6 +14,7 @@ use crate::dead_letter::DeadLetterId;
 use crate::durable::tools::Progress;
 use crate::error::Error;
 use crate::policy::StartAt;
+use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 
@@ -37,13 +39,7 @@ pub(super) trait Target: Send + Sync {
 
     fn diagnose(&self, name: GroupName<'_>, partition: u32) -> Result<Diagnosis, Error>;
 
-    fn records(
-        &self,
-        topic: &str,
-        partition: u32,
-        from: Option<u64>,
-        limit: usize,
-    ) -> Result<RecordPage, Error>;
+    fn records(&self, topic: &str, selection: Selection<'_>) -> Result<RecordPage, Error>;
 
     fn delayed_records(
         &self,
@@ -76,6 +72,15 @@ pub(super) trait Target: Send + Sync {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error>;
+
+    fn plan_seek(
+        &self,
+        name: GroupName<'_>,
+        partition: Option<u32>,
+        to: StartAt,
+    ) -> Result<SeekPlan, Error>;
+
+    fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error>;
 
     fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error>;
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::PublishMessage;
 
+use super::duplicates::Duplicates;
 use super::layout::{DEDUPLICATION_ID, Layout};
 use super::server::{request_failed, unreadable};
 use super::stored_message::StoredMessage;
@@ -59,6 +60,8 @@ pub(crate) struct DeadLetterStream {
     epochs: Mutex<Vec<String>>,
     /// Held while the queue is being sent.
     sending: tokio::sync::Mutex<()>,
+    /// The partitions share this, so that only one of them reads each dead letter.
+    pub(super) duplicates: tokio::sync::Mutex<Duplicates>,
 }
 
 impl DeadLetterStream {
@@ -79,6 +82,7 @@ impl DeadLetterStream {
             reader,
             epochs,
             sending: Default::default(),
+            duplicates: Default::default(),
         }
     }
 
@@ -162,14 +166,9 @@ impl DeadLetterStream {
         limit: usize,
     ) -> Result<Vec<AnyDeadLetter>, StorageError> {
         let server = &self.streams.server;
-        let stream = &self.streams.dead_letters;
 
         server.retry(|| self.flush()).await?;
-
-        // The subject's last message cannot serve as the end. After it has been deleted, server
-        // 2.10.27 reports that the subject has none, although earlier messages remain.
-        let info = server.retry(|| server.stream_info(stream)).await?;
-        let end = info.state.last_sequence;
+        let end = self.last_sequence().await?;
 
         let mut page = Vec::new();
         let mut next = DeadLetterId::page_start(after).max(1);
@@ -183,6 +182,17 @@ impl DeadLetterStream {
         }
 
         Ok(page)
+    }
+
+    /// Returns a number that is not below the id of any dead letter on the server.
+    pub(super) async fn last_sequence(&self) -> Result<u64, StorageError> {
+        let server = &self.streams.server;
+        let stream = &self.streams.dead_letters;
+
+        // The subject's last message cannot serve as the end. After it has been deleted, server
+        // 2.10.27 reports that the subject has none, although earlier messages remain.
+        let info = server.retry(|| server.stream_info(stream)).await?;
+        Ok(info.state.last_sequence)
     }
 
     /// Returns the group's first message from a sequence number on.

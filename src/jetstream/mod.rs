@@ -101,6 +101,7 @@ mod consumer;
 mod control;
 mod dead_letters;
 mod dependents;
+mod duplicates;
 mod failover;
 #[cfg(feature = "testing")]
 mod fuzzing;

@@ -123,6 +123,9 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     browser.go_to(&site.route(DELIVERIES)).await;
 
     browser.click("button", "Pause").await;
+    browser
+        .wait_for("dialog", "until the program restarts")
+        .await;
     browser.confirm("Paused deliveries").await;
     assert!(webhooks.is_paused());
 
@@ -132,13 +135,13 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     assert_eq!(webhooks.dead_invoices(), [0, 1, 101]);
 
     browser.click("button", "Seek").await;
-    browser.wait_for(".effect", "repeats about 4 records").await;
+    browser.wait_for(".effect", "repeats 4 settled").await;
     browser.press(&Key::Down).await;
-    browser.wait_for(".effect", "skips about 2 records").await;
+    browser.wait_for(".effect", "skips 2 unsettled").await;
     browser.press(&Key::Down).await;
     browser.click("[name=offset]", "").await;
     browser.press("1").await;
-    browser.wait_for(".effect", "repeats 3 records").await;
+    browser.wait_for(".effect", "repeats 3 settled").await;
     browser.confirm("continues at 0@1").await;
     browser.wait_for_figure("Lag", 5).await;
 
@@ -149,6 +152,7 @@ async fn an_operator_pauses_dead_letters_a_retry_and_seeks() {
     let event = "new Event('input', { bubbles: true })";
     let enter_time = format!("{input}.value = '2200-01-01T00:00', {input}.dispatchEvent({event})");
     browser.evaluate(&enter_time).await;
+    browser.wait_for(".effect", "skips 5 unsettled").await;
     browser.confirm("continues at 0@6").await;
 
     browser.click("button", "Resume").await;
@@ -181,14 +185,14 @@ async fn seek_past_a_halt_counts_the_settled_records_that_it_repeats() {
         .await;
 
     browser.click("button", "Seek").await;
-    browser.wait_for(".effect", "repeats about 9 records").await;
+    browser.wait_for(".effect", "repeats 9 settled").await;
     browser.press(&Key::Down).await;
-    browser.wait_for(".effect", "skips about 1 record").await;
+    browser.wait_for(".effect", "skips 1 unsettled").await;
     browser.press(&Key::Down).await;
     browser.click("[name=offset]", "").await;
     browser.press("1").await;
     browser
-        .wait_for(".effect", "repeats up to 9 settled records")
+        .wait_for(".effect", "skips 1 unsettled record, and repeats 9")
         .await;
     browser.assert_no_errors().await;
 }
@@ -213,7 +217,7 @@ async fn topic_that_drops_its_records_says_how_to_keep_them() {
     browser.go_to(&route).await;
     browser.click("button", "Seek").await;
     browser.wait_for(".no-replay", ADVICE).await;
-    browser.wait_for(".effect", "skips about 2 records").await;
+    browser.wait_for(".effect", "skips 2 unsettled").await;
     browser.assert_no_errors().await;
 }
 
@@ -352,4 +356,22 @@ async fn a_refused_backup_is_explained_and_can_be_corrected() {
     name.send_keys("copy").await.unwrap();
     browser.confirm("The backup is in").await;
     assert!(directory.path().join("copy").is_dir());
+}
+
+#[tokio::test]
+async fn the_pause_of_a_durable_group_is_said_to_survive_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(&directory).unwrap();
+    let config = TopicConfig::<u32>::new().durable();
+    let jobs = broker.create_topic("jobs", config).unwrap();
+    jobs.group("workers", GroupConfig::earliest()).unwrap();
+
+    let site = Site::new(&broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    let route = site.route("group?topic=jobs&group=workers");
+    browser.go_to(&route).await;
+
+    browser.click("button", "Pause").await;
+    browser.wait_for("dialog", "survives a restart").await;
+    browser.confirm("Paused workers").await;
 }

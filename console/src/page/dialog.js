@@ -6,13 +6,21 @@ import { sentence } from "./format.js";
 import { button, callout, prose } from "./widgets.js";
 
 const NOTICE_MS = 15_000;
+const WARNING_MS = 60_000;
+
+/** The status of a change that would no longer do what the dialog has said. */
+const OUTDATED = 412;
 
 const dialog = document.getElementById("dialog");
 const notice = document.getElementById("notice");
 let noticeTimer;
+let hasPassingWarning = false;
 
-/** Shows a result in the live region. A warning stays until it is dismissed or replaced. */
-export function notify({ text, isWarning = false }) {
+/**
+ * Shows a result in the live region, for a limited time. One that `isPinned` instead stays until it
+ * is dismissed or replaced, because nothing else on the page says that it still matters.
+ */
+export function notify({ text, isWarning = false, isPinned = false }) {
   const props = { class: isWarning ? "notice warning" : "notice" };
 
   render(
@@ -21,13 +29,22 @@ export function notify({ text, isWarning = false }) {
   );
 
   clearTimeout(noticeTimer);
-  if (!isWarning) {
-    noticeTimer = setTimeout(dismissNotice, NOTICE_MS);
+  hasPassingWarning = isWarning && !isPinned;
+  if (!isPinned) {
+    noticeTimer = setTimeout(dismissNotice, isWarning ? WARNING_MS : NOTICE_MS);
   }
 }
 
 export function dismissNotice() {
+  hasPassingWarning = false;
   render(notice, null);
+}
+
+/** Removes a warning that is not pinned, because what it was about has changed. */
+export function dismissWarning() {
+  if (hasPassingWarning) {
+    dismissNotice();
+  }
 }
 
 export function closeDialog() {
@@ -42,9 +59,16 @@ export function closeDialog() {
  * - `content()`: what the dialog says. It is called again after each input.
  * - `route` and `body()`: the request. A change that takes several has `bodies()` instead.
  * - `report(...outputs)`: returns the argument of `notify`
+ * - `isReady()`, optionally: whether the dialog shows what the change would do
+ * - `onOutdated()`, optionally: called if the broker says that this is no longer true
+ *
+ * Returns a function that draws the dialog again.
  */
 export function confirmChange(app, change) {
-  new Confirmation(app, change).open();
+  const confirmation = new Confirmation(app, change);
+
+  confirmation.open();
+  return () => confirmation.redraw();
 }
 
 class Confirmation {
@@ -65,6 +89,7 @@ class Confirmation {
 
   open() {
     Confirmation.#latest = this;
+    dismissWarning();
     this.#draw();
     dialog.showModal();
   }
@@ -73,12 +98,22 @@ class Confirmation {
     return dialog.open && Confirmation.#latest === this;
   }
 
+  get #canSubmit() {
+    return !this.#isSending && (this.#change.isReady?.() ?? true);
+  }
+
+  redraw() {
+    if (this.#isOpen) {
+      this.#draw();
+    }
+  }
+
   #draw() {
     const { title, action, isDestructive, content } = this.#change;
     const submit = {
       type: "submit",
       class: isDestructive ? "danger" : "primary",
-      "aria-disabled": this.#isSending && "true",
+      "aria-disabled": !this.#canSubmit && "true",
     };
 
     // The first control gets the focus. That is never the confirming button.
@@ -106,7 +141,7 @@ class Confirmation {
 
   async #submit(event) {
     event.preventDefault();
-    if (this.#isSending) {
+    if (!this.#canSubmit) {
       return;
     }
 
@@ -141,6 +176,11 @@ class Confirmation {
 
       // With the same key, another attempt would only get this answer again.
       this.#idempotencyKey = randomKey();
+
+      if (error.status === OUTDATED) {
+        title = "Nothing has changed, so check and confirm again";
+        this.#change.onOutdated?.();
+      }
     } else if (this.#isOpen) {
       text += " It is safe to try again here.";
     }
@@ -149,7 +189,7 @@ class Confirmation {
       this.#failure = callout("stalled", title, text);
       this.#draw();
     } else {
-      notify({ text: [`${title}. `, text], isWarning: true });
+      notify({ text: [`${title}. `, text], isWarning: true, isPinned: true });
     }
   }
 }

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 
 use ringlog::admin::{
     Admin, DeadLetterView, DelayedKey, GroupDescription, GroupSummary, Health, Overview,
-    RecordPage, TopicDescription,
+    RecordPage, SeekPlan, TopicDescription,
 };
 use ringlog::stats::{Diagnosis, Retry};
 use ringlog::time::Timestamp;
-use ringlog::{DeadLetterId, Error, Position};
+use ringlog::{DeadLetterId, Error, Position, StartAt};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Call, Permission, Sealed};
@@ -70,7 +70,8 @@ pub struct OverviewPage {
     pub total_groups: usize,
     /// The number of those that are stalled.
     pub stalled_groups: usize,
-    /// The number of those that are stalled or retrying, have dead letters or start backpressure.
+    /// The number of those that are stalled or retrying, have dead letters, start backpressure, or
+    /// are paused with unsettled records.
     pub groups_needing_attention: usize,
 }
 
@@ -121,8 +122,9 @@ impl GetOverview {
 /// The page selects the groups that it lists by the same rule.
 fn needs_attention(group: &GroupSummary) -> bool {
     let is_failing = matches!(group.health, Health::Stalled | Health::Retrying);
+    let is_held_back = group.paused && group.unacked > 0;
 
-    is_failing || group.dead_letters > 0 || group.starts_backpressure
+    is_failing || is_held_back || group.dead_letters > 0 || group.starts_backpressure
 }
 
 /// Calls [`Admin::topic`]. The output has only one page of the partitions.
@@ -252,6 +254,47 @@ impl Call for GetHistory {
     }
 }
 
+/// Calls [`Admin::plan_seek`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GetSeekPlan {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub group: String,
+    /// The partition, or `None` for all of them.
+    pub partition: Option<u32>,
+    /// The target. In the query string, it is the JSON text of [`Seek::to`](super::Seek::to).
+    #[serde(with = "json_text")]
+    pub to: StartAt,
+}
+
+impl Sealed for GetSeekPlan {}
+
+impl Call for GetSeekPlan {
+    const NAME: &str = "seek-plan";
+    const PERMISSION: Permission = Permission::View;
+    type Output = SeekPlan;
+
+    fn run(&self, admin: &Admin) -> Result<SeekPlan, Error> {
+        admin.plan_seek(&self.topic, &self.group, self.partition, self.to)
+    }
+}
+
+/// A query string cannot have nested values, so this makes a string of a target.
+mod json_text {
+    use ringlog::StartAt;
+    use serde::{Deserialize, Deserializer, Serializer, de, ser};
+
+    pub(super) fn serialize<S: Serializer>(to: &StartAt, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_str(&serde_json::to_string(to).map_err(ser::Error::custom)?)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<StartAt, D::Error> {
+        serde_json::from_str(&String::deserialize(input)?).map_err(de::Error::custom)
+    }
+}
+
 /// Calls [`Admin::diagnose`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -300,6 +343,42 @@ impl Call for GetRecords {
 
     fn run(&self, admin: &Admin) -> Result<RecordPage, Error> {
         admin.records(&self.topic, self.partition, self.from, self.limit)
+    }
+}
+
+/// Calls [`Admin::search_records`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SearchRecords {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// The key that the records must have.
+    pub key: String,
+    /// The first offset. By default, the search starts at the earliest record.
+    #[serde(default)]
+    pub from: u64,
+    /// The most records: at most 100, which is the default.
+    #[serde(default = "default_limit")]
+    pub limit: usize,
+}
+
+impl Sealed for SearchRecords {}
+
+impl Call for SearchRecords {
+    const NAME: &str = "search-records";
+    const PERMISSION: Permission = Permission::ReadData;
+    type Output = RecordPage;
+
+    fn run(&self, admin: &Admin) -> Result<RecordPage, Error> {
+        admin.search_records(
+            &self.topic,
+            self.partition,
+            &self.key,
+            self.from,
+            self.limit,
+        )
     }
 }
 

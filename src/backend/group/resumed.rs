@@ -12,6 +12,8 @@ use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::checkpoint::Resumed;
 use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
+#[cfg(feature = "admin")]
+use crate::policy::seek_plan::PartitionSeek;
 use crate::position::LogStart;
 #[cfg(feature = "admin")]
 use crate::position::Position;
@@ -61,6 +63,10 @@ impl ResumedPartition {
 
 #[cfg(feature = "admin")]
 impl ResumedPartition {
+    pub(crate) fn plan_seek(&self, offset: u64) -> PartitionSeek {
+        self.progress.plan_seek(self.index, offset, offset)
+    }
+
     /// Seeks as a broker would, and returns the checkpoint that it would then store.
     pub(crate) fn seek(mut self, offset: u64) -> Checkpoint {
         self.progress.seek(offset, false);

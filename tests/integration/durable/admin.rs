@@ -214,8 +214,13 @@ fn stopped_directory_shows_what_the_running_broker_showed() -> TestResult {
                     dead_letters,
                 ));
             }
-            let records = admin.records("t", 1, Some(2), 7)?;
-            Ok((admin.topic("t")?, records, groups))
+
+            // Only the program has the key function.
+            let mut topic = admin.topic("t")?;
+            let mut page = admin.records("t", 1, Some(2), 7)?;
+            topic.has_keys = false;
+            page.records.iter_mut().for_each(|record| record.key = None);
+            Ok((topic, page, groups))
         };
 
         let expected = read_all(&live)?;
@@ -267,7 +272,6 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
 
     let reason = "needs a running broker";
     assert_refused(admin.diagnose("t", "done", 0), reason);
-    assert_refused(admin.pause("t", "done"), reason);
     assert_refused(admin.retry_now("t", "done", position(0, 0)), reason);
     assert_refused(admin.dead_letter_now("t", "done", position(0, 0)), reason);
     assert_refused(admin.redrive("t", "done", &[]), reason);
@@ -280,6 +284,50 @@ fn stopped_directory_says_that_the_program_is_not_running() -> TestResult {
     }
     let result = admin.retries("t", "done", position(1, 0), 1);
     assert!(matches!(result, Err(Error::PartitionNotFound(1))));
+    Ok(())
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "accesses a locked data file")]
+fn plan_on_a_directory_has_the_counters_of_the_seek_after_a_restart() -> TestResult {
+    let stopped = Sample::with_failures()?.stop(Stop::Close)?;
+
+    for to in [StartAt::Earliest, StartAt::Latest, StartAt::LastN(7)] {
+        let directory = copy_of(&stopped);
+        let admin = Admin::open(&directory)?;
+        let running = Sample::open(copy_of(&stopped))?;
+
+        for ((name, _), group) in GROUPS.into_iter().zip(&running.groups) {
+            let plan = admin.plan_seek("t", name, None, to)?;
+            assert_eq!(admin.apply_seek("t", name, &plan)?, plan);
+
+            group.seek_all(to)?;
+            let counters = group.stats().counters;
+            assert_eq!(
+                (counters.skipped, counters.replayed),
+                (plan.skipped, plan.replayed)
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn outdated_plan_changes_no_byte_of_a_directory() -> TestResult {
+    let directory = Sample::with_failures()?.stop(Stop::Close)?;
+    let admin = Admin::open(&directory)?;
+    let plan = admin.plan_seek("t", "key", None, StartAt::Latest)?;
+    admin.seek("t", "key", Some(1), StartAt::Earliest)?;
+
+    let before = files(&directory);
+    let error = admin.apply_seek("t", "key", &plan).unwrap_err();
+    assert!(matches!(
+        error,
+        Error::OutdatedSeekPlan { partition: 1, .. }
+    ));
+
+    drop(admin);
+    assert!(files(&directory) == before);
     Ok(())
 }
 

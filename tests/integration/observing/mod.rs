@@ -2,7 +2,9 @@
 
 mod admin;
 mod diagnosis;
+mod key_search;
 mod metrics;
+mod seek_plans;
 mod serialization;
 mod test_handlers;
 mod unacked;

@@ -36,10 +36,10 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
         ("dead-letter-now orders mail 0@0", "ends the retries"),
         ("redrive orders billing --all", "delivers 2 dead letters"),
         ("delete-dead-letters orders billing --all", "deletes 2"),
-        ("seek orders billing --to latest", "skips about 1 unsettled"),
+        ("seek orders billing --to latest", "skips 1 unsettled"),
         (
             "seek orders billing --to 0",
-            "about 2 settled records again",
+            "receives 2 settled records again",
         ),
         ("backup copy", "to `copy`"),
     ] {
@@ -54,14 +54,35 @@ fn without_a_terminal_or_yes_a_change_is_described_and_refused() {
 // R10
 #[test]
 fn pause_and_resume_change_the_group() {
-    let shop = Program::shop();
+    Program::shop().running_and_stopped(|shop| {
+        let is_paused = || {
+            let group = shop.command("groups orders mail --json").succeeds();
+            group.json()["summary"]["paused"] == true
+        };
 
-    shop.command("pause orders mail --yes").succeeds();
-    assert!(group(&shop, "mail").summary.paused);
+        let plan = shop.command("pause orders mail").exits(DECLINED);
+        plan.notes("survives a restart");
 
-    let resumed = shop.command("resume orders mail -y --json").succeeds();
-    assert_eq!(resumed.json(), json!({ "paused": false }));
-    assert!(!group(&shop, "mail").summary.paused);
+        shop.command("pause orders mail --yes").succeeds();
+        assert!(is_paused());
+
+        let resumed = shop.command("resume orders mail -y --json").succeeds();
+        assert_eq!(resumed.json(), json!({ "paused": false }));
+        assert!(!is_paused());
+    });
+}
+
+#[test]
+fn seek_says_that_its_offset_is_no_longer_retained() {
+    let program = Program::in_memory();
+    let topic = program.topic("t", config().capacity(4).overwrite_oldest());
+    topic.group("g", GroupConfig::earliest()).unwrap();
+    publish(&topic, 0..10);
+
+    for (line, status) in [("seek t g --to 2", DECLINED), ("seek t g --to 2 -y", 0)] {
+        let printed = program.command(line).exits(status);
+        printed.notes("Offset 2 is no longer retained");
+    }
 }
 
 #[test]
@@ -195,14 +216,16 @@ fn seek_counts_the_settled_records_above_its_target_as_repeated() {
 
         pool.command("retries t g").succeeds().prints("0@20");
         plan("21")
-            .notes("skips about 1 unsettled record.")
-            .notes("receives about 78 settled records again");
-        plan("20").notes("receives about 78 settled records again");
-        plan("earliest").notes("receives about 98 settled records again");
+            .notes("skips 1 unsettled record.")
+            .notes("receives 78 settled records again");
+        plan("20").notes("receives 78 settled records again");
+        plan("earliest").notes("receives 98 settled records again");
 
-        // The counts do not say on which side of these targets the other unsettled record is.
-        plan("22").notes("receives up to 78 settled records again");
-        plan("90").notes("receives up to 10 settled records again");
+        plan("22").notes("receives 77 settled records again");
+        plan("90")
+            .notes("skips 2 unsettled records.")
+            .notes("receives 10 settled records again");
+        plan("2500-01-01T00:00:00Z").notes("skips 2 unsettled records.");
 
         assert!(!plan("latest").stderr.contains("again"));
     });
@@ -219,7 +242,7 @@ fn seek_forward_repeats_nothing_if_no_later_record_is_settled() {
     program.running_and_stopped(|program| {
         let plan = program.command("seek t g --to 21").exits(DECLINED);
 
-        plan.notes("skips about 21 unsettled records");
+        plan.notes("skips 21 unsettled records");
         assert!(!plan.stderr.contains("again"), "{plan:?}");
     });
 }
