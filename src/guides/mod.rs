@@ -1,10 +1,16 @@
-//! Guides that are organized by task. Read the [concepts] first.
+//! Guides that are organized by task. The [concepts] define their terms, and the
+//! [reference](mod@reference) pages have the exact rules.
 //!
 //! These modules contain only documentation, and do not exist in a build of the crate.
+//!
+//! # Benchmarks
+//!
+//! The measured figures are in the file `docs/benchmarks.md`, which is part of both the repository
+//! and the published package.
 
-// Each page is a file in `docs/guides`, which a repository viewer shows too. It ends with link
-// definitions for that viewer. `links.md` defines the same labels for rustdoc, and comes first
-// because the first definition of a label wins.
+// Each page is a file in `docs/guides` or `docs/reference`, which a repository viewer shows too. It
+// ends with link definitions for that viewer. `links.md` defines the same labels for rustdoc, and
+// comes first because the first definition of a label wins.
 //
 // A page is always documented, but its examples are tested only with the features that they need.
 
@@ -84,6 +90,25 @@ pub mod pipeline {}
     doc = include_str!("../../docs/guides/recipes.md")
 )]
 pub mod recipes {}
+
+/// The rules, defaults and rare cases that the guides leave out.
+pub mod reference {
+    #[doc = include_str!("links.md")]
+    #[doc = include_str!("../../docs/reference/limits.md")]
+    pub mod limits {}
+
+    #[doc = include_str!("links.md")]
+    #[doc = include_str!("../../docs/reference/monitoring.md")]
+    pub mod monitoring {}
+
+    #[doc = include_str!("links.md")]
+    #[doc = include_str!("../../docs/reference/nats.md")]
+    pub mod nats {}
+
+    #[doc = include_str!("links.md")]
+    #[doc = include_str!("../../docs/reference/shutdown.md")]
+    pub mod shutdown {}
+}
 
 #[doc = include_str!("links.md")]
 #[cfg_attr(

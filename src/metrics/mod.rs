@@ -2,7 +2,8 @@
 //!
 //! Install a recorder, such as that of `metrics-exporter-prometheus`, and call
 //! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
-//! for a reporter. See also [what to alert on](crate::guides::operating#what-to-alert-on).
+//! for a reporter. See also
+//! [what to alert on](crate::guides::reference::monitoring#what-to-alert-on).
 //!
 //! # Metrics
 //!

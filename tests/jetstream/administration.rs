@@ -328,10 +328,10 @@ fn topic_can_be_in_the_domain_of_another_server() {
     });
 }
 
-/// Returns the subjects that the guide lists, for the topic `t`.
+/// Returns the subjects that the reference lists, for the topic `t`.
 fn documented_permissions() -> Vec<String> {
-    let guide = include_str!("../../docs/guides/scaling-out.md");
-    let (_, section) = guide.split_once("### Permissions").unwrap();
+    let page = include_str!("../../docs/reference/nats.md");
+    let (_, section) = page.split_once("### Permissions").unwrap();
     let list = section.split("```").nth(1).unwrap();
 
     let mut subjects = Vec::new();

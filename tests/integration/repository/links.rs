@@ -10,8 +10,12 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// Returns the Markdown files below a directory, apart from hidden ones and the output of builds.
 fn markdown_files(directory: &Path) -> Vec<PathBuf> {
+    files_with_extension(directory, ".md")
+}
+
+/// Returns the matching files below a directory, apart from hidden ones and the output of builds.
+fn files_with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let entry = entry.unwrap();
@@ -21,12 +25,18 @@ fn markdown_files(directory: &Path) -> Vec<PathBuf> {
         }
 
         if entry.file_type().unwrap().is_dir() {
-            files.extend(markdown_files(&entry.path()));
-        } else if name.ends_with(".md") {
+            files.extend(files_with_extension(&entry.path(), extension));
+        } else if name.ends_with(extension) {
             files.push(entry.path());
         }
     }
     files
+}
+
+fn pages_in_rustdoc() -> Vec<PathBuf> {
+    let mut pages = markdown_files(&root().join("docs/guides"));
+    pages.extend(markdown_files(&root().join("docs/reference")));
+    pages
 }
 
 #[derive(Default)]
@@ -120,7 +130,7 @@ fn links_of_the_guides_are_defined_for_rustdoc() {
     }
 
     let mut unused = for_rustdoc.clone();
-    for file in markdown_files(&root().join("docs/guides")) {
+    for file in pages_in_rustdoc() {
         let page = Page::read(&file);
         for target in page.inline {
             let works_in_rustdoc = target.starts_with('#') || target.contains("://");
@@ -141,4 +151,33 @@ fn links_of_the_guides_are_defined_for_rustdoc() {
         }
     }
     assert!(unused.is_empty(), "no guide uses {unused:#?}");
+}
+
+/// `cargo doc` checks the module in a link such as `guides::pipeline#adding-stages`, but not the
+/// anchor.
+#[test]
+fn anchors_in_doc_comments_exist_in_the_guides() {
+    let mut pages = BTreeMap::new();
+    for file in pages_in_rustdoc() {
+        let module = match file.file_stem().unwrap().to_str().unwrap() {
+            "async" => "async_code".to_owned(),
+            stem => stem.replace('-', "_"),
+        };
+        pages.insert(module, Page::read(&file));
+    }
+
+    let mut broken = Vec::new();
+    for file in files_with_extension(&root().join("src"), ".rs") {
+        let text = fs::read_to_string(&file).unwrap();
+        for rest in text.split("guides::").skip(1) {
+            let link = rest.split([')', '\n']).next().unwrap();
+            let link = link.trim_start_matches("reference::");
+            if let Some((module, anchor)) = link.split_once('#')
+                && !pages[module].anchors.contains(anchor)
+            {
+                broken.push(format!("{}: {link}", file.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
 }
