@@ -45,6 +45,10 @@ pub enum StartAt {
     LastN(u64),
     /// The first record whose timestamp is at or after this time. The topic must have
     /// [timestamps](crate::TopicConfig::timestamps).
+    ///
+    /// For a topic in memory, take the time from [`Broker::now`](crate::Broker::now). A durable or
+    /// remote topic stores the wall clock's time, from which the broker's clock can drift, so convert
+    /// a `SystemTime` with `Timestamp::from`.
     Time(Timestamp),
     /// The offset in the group's [offset store](crate::GroupConfig::offset_store), or the oldest
     /// retained record if the store has none for this log. A new group counts the records that
