@@ -32,7 +32,7 @@ pub(super) struct Stopped {
     /// `None` after a change, which has had to release it. A call keeps this locked, so that a
     /// change does not find the directory in use.
     directory: Mutex<Option<Directory>>,
-    /// Whether the file's last transaction was ignored. The file no longer shows this after a seek.
+    /// Whether the file's last transaction was ignored. The file no longer shows this after a change.
     was_rolled_back: bool,
 }
 

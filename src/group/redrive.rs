@@ -37,12 +37,6 @@ pub(crate) struct PreparedRedrive {
     record: RedrivenRecord,
 }
 
-impl PreparedRedrive {
-    pub(crate) fn failed_record(&self) -> FailedRecord {
-        FailedRecord::of(dead_letter_of(&self.record.copy))
-    }
-}
-
 impl GroupState {
     /// Takes step 1, which runs user code. `records` has the payload, if it could be copied.
     pub(crate) fn prepare_redrive(

@@ -20,8 +20,8 @@ use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead
 use crate::backend::redrive::prepare;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::StorageError;
+use crate::group::dead_letter_index::FailedRecord;
 use crate::group::{GroupState, PreparedRedrive};
-use crate::position::Position;
 use crate::stats::redrive::RedriveRefusal;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -43,7 +43,7 @@ const FIXED_HEADER_LEN: usize = 512;
 /// A dead letter on the server that can be redriven.
 pub(super) struct StoredRedrive {
     pub(super) prepared: PreparedRedrive,
-    pub(super) position: Position,
+    pub(super) record: FailedRecord,
     /// The epoch of the partition in which the record has failed.
     pub(super) epoch: String,
 }
@@ -249,12 +249,12 @@ impl DeadLetterStream {
         let epoch = epoch.map_or("", |(epoch, _)| epoch).to_owned();
 
         let dead_letter = self.decode(message);
-        let position = dead_letter.position();
+        let record = FailedRecord::of(&dead_letter);
 
         let prepared = prepare(&self.group, Some(&*self.codec), dead_letter);
         Ok(prepared.map(|prepared| StoredRedrive {
             prepared,
-            position,
+            record,
             epoch,
         }))
     }

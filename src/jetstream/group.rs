@@ -433,7 +433,9 @@ impl Coordinator {
                 .await?
             {
                 Ok(stored) => {
-                    let candidates = by_partition.entry(stored.position.partition).or_default();
+                    let candidates = by_partition
+                        .entry(stored.record.position.partition)
+                        .or_default();
                     candidates.push(Candidate::new(id, stored));
                 }
                 Err(refusal) => report.add(id, Err(refusal)),

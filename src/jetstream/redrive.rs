@@ -45,7 +45,7 @@ impl Candidate {
     pub(super) fn new(id: DeadLetterId, stored: StoredRedrive) -> Self {
         Self {
             id,
-            offset: stored.position.offset,
+            offset: stored.record.position.offset,
             epoch: stored.epoch,
         }
     }
@@ -281,11 +281,12 @@ async fn read(
     for (id, offset) in requests {
         // Any NATS client can write a request.
         let stored = stream.prepare_redrive(id).await?.ok();
-        let stored = stored.filter(|stored| stored.position == Position { partition, offset });
+        let stored =
+            stored.filter(|stored| stored.record.position == Position { partition, offset });
 
         let known = stream.duplicates.lock().await;
         let found = stored.map(|stored| Found {
-            duplicates: known.of(id, stored.prepared.failed_record()),
+            duplicates: known.of(id, stored.record),
             prepared: stored.prepared,
         });
         read.push((id, found));

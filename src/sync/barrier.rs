@@ -10,7 +10,8 @@
 //! ```
 //!
 //! At least one of the two loads sees the other side's store. Both sides must use copies of the
-//! same `AsymmetricBarrier`. Two calls of `light` guarantee nothing to each other.
+//! same `AsymmetricBarrier`, or follow the switch below. Two calls of `light` guarantee nothing to
+//! each other.
 //!
 //! On Linux, `heavy` calls `membarrier(PRIVATE_EXPEDITED)`, which executes a full barrier on every
 //! running thread of the process, and `light` only stops the compiler from reordering. If the

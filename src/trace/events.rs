@@ -12,6 +12,8 @@ use tracing::{Level, debug, error, info, warn};
 use super::origin::Origin;
 #[cfg(feature = "tracing")]
 use super::subscriber::{emit, emit_off_timer};
+#[cfg(feature = "tracing")]
+use crate::error::causes::WithCauses;
 use crate::error::{Failure, StorageError};
 use crate::stats::PartitionStatus;
 use crate::stats::close_report::CloseReport;
@@ -47,18 +49,10 @@ pub(crate) fn dead_letter(
             offset,
             attempts,
             kind,
-            error = with_causes(error),
+            error = WithCauses(error).to_message(),
             "record dead-lettered"
         );
     });
-}
-
-/// Returns the messages of an error and of its causes, separated by colons.
-#[cfg(feature = "tracing")]
-fn with_causes(error: &(dyn Error + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |&error| error.source());
-
-    Vec::from_iter(chain.map(ToString::to_string)).join(": ")
 }
 
 #[inline]
