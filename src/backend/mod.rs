@@ -51,7 +51,7 @@ pub(crate) use memory::Memory;
 pub(crate) use operation::Extent;
 #[cfg(feature = "async")]
 pub(crate) use operation::Operation;
-#[cfg(feature = "jetstream")]
+#[cfg(any(feature = "admin", feature = "jetstream"))]
 pub(crate) use traits::Backlog;
 pub(crate) use traits::{
     Backend, Capability, Declaration, NewGroup, NewTopic, TopicBackend, TopicHost,

@@ -1,5 +1,6 @@
 //! A `Select` that passes over its idle consumers, against the publishes that end their idleness.
 
+use ringlog::RecvError;
 use ringlog::select::Select;
 
 use crate::fixture::{Fixture, capacity, consume};
@@ -45,5 +46,22 @@ fn select_after_a_receive_against_a_publish() {
             consume(consumer.try_recv(1).unwrap())
         };
         race(receive, || fixture.publish(1)).0
+    });
+}
+
+/// No record announces the end, so the `Select` depends on seeing what the wake-up was for.
+#[test]
+fn select_over_an_idle_consumer_against_the_end_of_the_topic() {
+    check(2, [true], || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let mut select = Select::new();
+        assert!(select.try_ready(&mut [&mut consumer]).is_err());
+
+        let (result, ()) = race(
+            || select.ready(&mut [&mut consumer]),
+            || fixture.topic.finish(),
+        );
+        result == Err(RecvError::Closed)
     });
 }

@@ -149,3 +149,16 @@ fn wait_against_stop_without_catching_up() {
         fixture.sleeps() > 0
     });
 }
+
+/// The outcome is the length, and then the value that a lookup finds.
+#[test]
+fn lookup_against_a_new_key() {
+    check(2, [(0, None), (0, Some(0)), (1, Some(0))], || {
+        let fixture = Fixture::new(capacity(2));
+        let (table, _changes, mut handler) = start(&fixture);
+        fixture.publish(0);
+
+        let read = || (table.len(), table.get(&KEY).map(|payload| payload.id()));
+        race(read, || run_until_idle(&mut handler)).0
+    });
+}

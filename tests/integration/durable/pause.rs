@@ -8,7 +8,7 @@ use ringlog::durable::Directory;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{Broker, Error, Group, GroupConfig, Topic};
 
-use super::{DATA_FILE, config, crash, open, salvage_with_stale_rows, store};
+use super::{DATA_FILE, config, crash, open, salvage_with_stale_rows, simulator_on, store};
 use crate::support::*;
 
 fn declare(broker: &Broker) -> Result<(Topic<u64>, Group<u64>), Error> {
@@ -157,5 +157,22 @@ fn program_neither_ends_the_pause_of_an_operator_nor_stores_its_own() -> TestRes
     broker.close()?;
     assert!(matches!(admin.pause("t", "g"), Err(Error::Closed)));
     assert!(!starts_paused(&directory)?);
+    Ok(())
+}
+
+/// The pause outlasts the process, so every close would otherwise take its whole timeout.
+#[test]
+fn close_does_not_wait_for_the_backlog_of_a_stored_pause() -> TestResult {
+    let simulator = simulator_on(&SimulatedDisk::new(0));
+    let broker = simulator.broker();
+    let (topic, group) = declare(broker)?;
+
+    Admin::new(broker).pause("t", "g")?;
+    group.subscribe("m", |_| Ok(()))?;
+    store(&topic, 0..5);
+
+    let start = simulator.now();
+    broker.close_timeout(secs(600))?;
+    assert!(simulator.now() < start.saturating_add(secs(1)));
     Ok(())
 }
