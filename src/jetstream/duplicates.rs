@@ -3,6 +3,9 @@
 //! A process reads the group's dead letters at its first redrive, and only the new ones at each later
 //! redrive. The index can thus have ids that are already deleted. Ids are never reused, so deleting
 //! one of those again changes nothing.
+//!
+//! Any NATS client can write to the subject, and a message without headers is read as a dead letter of
+//! the first record. Every remote record has a timestamp, so a dead letter without one has no duplicates.
 
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::group::dead_letter_index::{DeadLetterIndex, FailedRecord};
@@ -24,13 +27,22 @@ impl Duplicates {
         for dead_letter in page {
             let id = dead_letter.id.expect("a listed dead letter has an id");
 
-            self.index.insert(id.0, FailedRecord::of(dead_letter));
-            self.last = Some(id);
+            self.insert(id, FailedRecord::of(dead_letter));
         }
+    }
+
+    fn insert(&mut self, id: DeadLetterId, record: FailedRecord) {
+        if record.timestamp.is_some() {
+            self.index.insert(id.0, record);
+        }
+        self.last = Some(id);
     }
 
     /// Returns the dead letters of a record other than `id`.
     pub(super) fn of(&self, id: DeadLetterId, record: FailedRecord) -> Vec<DeadLetterId> {
+        if record.timestamp.is_none() {
+            return Vec::new();
+        }
         let all = self.index.ids_of(record).into_iter().map(DeadLetterId);
 
         all.filter(|&other| other != id).collect()
@@ -42,5 +54,32 @@ impl Duplicates {
 
     pub(super) fn forget_before(&mut self, id: DeadLetterId) {
         self.index.remove_below(id.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::position::Position;
+    use crate::time::Timestamp;
+
+    #[test]
+    fn message_without_headers_is_no_duplicate_of_the_first_record() {
+        let record = |timestamp| FailedRecord {
+            position: Position {
+                partition: 0,
+                offset: 0,
+            },
+            timestamp,
+        };
+        let (real, foreign) = (record(Some(Timestamp::ZERO)), record(None));
+
+        let mut duplicates = Duplicates::default();
+        for (id, record) in [(1, real), (2, foreign), (3, real)] {
+            duplicates.insert(DeadLetterId(id), record);
+        }
+
+        assert_eq!(duplicates.of(DeadLetterId(1), real), [DeadLetterId(3)]);
+        assert_eq!(duplicates.of(DeadLetterId(2), foreign), []);
     }
 }
