@@ -20,16 +20,16 @@ use crate::sync::spin_loop;
 /// hundred cycles.
 const STEP: Duration = Duration::from_micros(1);
 /// The most steps of a measurement.
-const MAX_STEPS: u32 = 8;
+const MAX_STEPS: u16 = 8;
 /// A publisher with fewer records in a step has stopped, or gains little from a pause.
 const MIN_RECORDS: u64 = 4;
 /// How many times as fast a pause must make the publisher.
 const MIN_GAIN: f64 = 1.25;
 
-const SAMPLE_LEN: u32 = 16;
-const PAUSES: u32 = 128;
+const SAMPLE_LEN: u16 = 16;
+const PAUSES: u16 = 128;
 /// The most short batches between two measurements.
-const MAX_INTERVAL: u32 = 4096;
+const MAX_INTERVAL: u16 = 4096;
 
 /// What a reader can observe and do. The tests simulate it.
 trait Observer {
@@ -67,13 +67,14 @@ impl<F: Fn() -> u64> Observer for RealObserver<F> {
     }
 }
 
-/// What a reader has learned about its publisher.
+/// What a reader has learned about its publisher. Every subscription has one, so its fields are small.
 pub(crate) struct ReaderPause {
     /// The short batches until the next measurement. The last [`SAMPLE_LEN`] of them have no pause.
-    remaining: u32,
+    remaining: u16,
     /// The value that the last measurement gave `remaining`, or zero if it found that pauses help.
-    interval: u32,
-    pause: Duration,
+    interval: u16,
+    /// The length of a pause, or zero if pauses do not help.
+    steps: u16,
     /// The time and the reader's offset at the start of the sample.
     sample: Option<(Instant, u64)>,
 }
@@ -83,7 +84,7 @@ impl Default for ReaderPause {
         Self {
             remaining: SAMPLE_LEN,
             interval: SAMPLE_LEN,
-            pause: Duration::ZERO,
+            steps: 0,
             sample: None,
         }
     }
@@ -106,8 +107,8 @@ impl ReaderPause {
 
         if self.remaining == SAMPLE_LEN {
             self.sample = Some((observer.now(), offset));
-        } else if self.remaining > SAMPLE_LEN && !self.pause.is_zero() {
-            observer.spin_for(self.pause);
+        } else if self.remaining > SAMPLE_LEN && self.steps > 0 {
+            observer.spin_for(STEP * self.steps.into());
         }
         self.remaining -= 1;
     }
@@ -132,13 +133,13 @@ impl ReaderPause {
         };
 
         if rate_in_step().is_some_and(|rate| rate > MIN_GAIN * rate_before) {
-            let later_steps = (1..MAX_STEPS).map_while(|_| rate_in_step()).count() as u32;
+            let later_steps = (1..MAX_STEPS).map_while(|_| rate_in_step()).count() as u16;
 
-            self.pause = STEP * (1 + later_steps / 2);
+            self.steps = 1 + later_steps / 2;
             self.interval = 0;
             self.remaining = SAMPLE_LEN + PAUSES;
         } else {
-            self.pause = Duration::ZERO;
+            self.steps = 0;
             self.interval = (4 * self.interval).clamp(SAMPLE_LEN, MAX_INTERVAL);
             self.remaining = self.interval;
         }
@@ -197,7 +198,7 @@ mod tests {
         }
 
         /// Returns the time for which the reader pauses after each of its next batches.
-        fn pauses(&mut self, pause: &mut ReaderPause, batches: u32) -> Vec<Duration> {
+        fn pauses(&mut self, pause: &mut ReaderPause, batches: u16) -> Vec<Duration> {
             let read_batch = |_| {
                 self.now += Duration::from_micros(1);
                 self.end += self.rate_while_read;

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use ringlog::stats::GroupStats;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{CancellationToken, Position, Producer, PublishError, PublishErrorKind, Topic, future};
+use ringlog::{
+    CancellationToken, Position, Producer, PublishError, PublishErrorKind, Topic, future,
+};
 
 use super::World;
 use super::clock::PERIOD;
@@ -18,7 +20,9 @@ impl World {
         let payload = Payload::new(id);
 
         let position = match &self.producer {
-            Some(producer) if self.fills_in_place() => fill_in_place(&mut producer.borrow_mut(), payload),
+            Some(producer) if self.fills_in_place() => {
+                fill_in_place(&mut producer.borrow_mut(), payload)
+            }
             Some(producer) => producer.borrow_mut().try_publish(payload).ok(),
             None => self.topic.try_publish(payload).ok(),
         };
@@ -46,7 +50,7 @@ impl World {
 
         // The batch keeps the payloads that it has not published, whatever the error is.
         let _ = match &self.producer {
-            Some(producer) if self.fills_in_place() && count % 2 == 0 => {
+            Some(producer) if self.fills_in_place() && count.is_multiple_of(2) => {
                 fill_batch_in_place(&mut producer.borrow_mut(), &mut payloads)
             }
             Some(producer) => producer.borrow_mut().publish_batch(&mut payloads),
