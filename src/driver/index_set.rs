@@ -25,14 +25,16 @@ impl IndexSet {
     }
 
     pub(super) fn insert(&mut self, index: usize) {
-        let (word, bit) = (&mut self.words[index / BITS], 1 << (index % BITS));
+        let word = &mut self.words[index / BITS];
+        let bit = 1 << (index % BITS);
 
         self.len += usize::from(*word & bit == 0);
         *word |= bit;
     }
 
     pub(super) fn remove(&mut self, index: usize) {
-        let (word, bit) = (&mut self.words[index / BITS], 1 << (index % BITS));
+        let word = &mut self.words[index / BITS];
+        let bit = 1 << (index % BITS);
 
         self.len -= usize::from(*word & bit != 0);
         *word &= !bit;

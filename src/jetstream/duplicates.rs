@@ -72,7 +72,8 @@ mod tests {
             },
             timestamp,
         };
-        let (real, foreign) = (record(Some(Timestamp::ZERO)), record(None));
+        let real = record(Some(Timestamp::ZERO));
+        let foreign = record(None);
 
         let mut duplicates = Duplicates::default();
         for (id, record) in [(1, real), (2, foreign), (3, real)] {

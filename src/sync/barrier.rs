@@ -177,7 +177,8 @@ mod tests {
         let original = AsymmetricBarrier {
             uses_membarrier: true,
         };
-        let (switch, mut frequent) = (FenceSwitch::default(), original);
+        let switch = FenceSwitch::default();
+        let mut frequent = original;
 
         switch.confirm(&mut frequent);
         assert!(frequent.uses_membarrier);

@@ -69,7 +69,8 @@ impl<K, T> Index<K, T> {
         K: Borrow<Q>,
         Q: Eq + Hash + ?Sized,
     {
-        let (hash, len) = (hash_of(key), self.len());
+        let hash = hash_of(key);
+        let len = self.len();
         let occupied = self.probe(hash).map_while(Slot::get);
 
         occupied

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ringlog::dedup::Deduplicator;
-use ringlog::{DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
+use ringlog::{DeadLetter, DeliveryOrder, Failure, GroupConfig, RetryPolicy, TopicConfig};
 
 use crate::support::{Fixture, HOUR, SilentClock, once, publish, repeat, room_for, take};
 
@@ -99,9 +99,9 @@ pub(crate) fn dead_letters(count: u64) -> f64 {
             batch.nack(Failure::reject("rejected")).unwrap();
         }
 
-        let letters = group.dead_letters(None, count as usize).unwrap();
-        for part in letters.chunks(100) {
-            let ids = part.iter().filter_map(|letter| letter.id());
+        let dead_letters = group.dead_letters(None, count as usize).unwrap();
+        for part in dead_letters.chunks(100) {
+            let ids = part.iter().filter_map(DeadLetter::id);
             assert_eq!(group.redrive(ids).unwrap().accepted, part.len());
 
             assert!(part.iter().all(|_| take(&mut consumer) < count));
