@@ -218,7 +218,7 @@ impl PartitionView<'_> {
     /// Wakes the publishers whose wait can end because a record has been released or has failed.
     fn after_return(self) {
         // A record that has left the log can be skipped now that it is no longer in flight.
-        if self.group.is_lossy() {
+        if self.group.can_be_lapped() {
             self.log().wake_commit_waiters();
         }
     }
