@@ -3,6 +3,8 @@
 //! That takes two steps. [`prepare_target`] does what can block or fail. [`resolve_target`] does
 //! the rest while the log keeps publishers from overwriting the result.
 
+use std::cell::Cell;
+
 use super::offset_store::load_offset;
 use super::topic::TopicLogs;
 use crate::error::Error;
@@ -75,6 +77,21 @@ pub(super) fn resolve_target(target: StartAt, log: &Log, start: u64, end: u64) -
     };
 
     offset.clamp(start, end)
+}
+
+/// Returns a function that does what [`resolve_target`] does, for bounds that never decrease.
+pub(super) fn resolver(target: StartAt, log: &Log) -> impl Fn(u64, u64) -> u64 {
+    // A search for a time continues where the last one has stopped.
+    let searched = Cell::new(0);
+
+    move |start, end| {
+        if !matches!(target, StartAt::Time(_)) {
+            return resolve_target(target, log, start, end);
+        }
+
+        searched.set(resolve_target(target, log, start.max(searched.get()), end));
+        searched.get()
+    }
 }
 
 /// Returns `true` if the log refuses to replay, and a prepared `target` asks for a record before
