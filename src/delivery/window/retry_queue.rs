@@ -149,6 +149,47 @@ impl Entry {
     fn occupies_window(&self) -> bool {
         self.is_only_deferred() && !self.state.has_span()
     }
+
+    fn is_held(&self, holds_postponed: bool) -> bool {
+        holds_postponed && self.deferral == Deferral::Postponed
+    }
+
+    /// Keeps the record Scheduled if it is postponed, and the queue holds such records.
+    fn apply_hold(&mut self, holds_postponed: bool) {
+        if self.state == RetryState::Due && self.is_held(holds_postponed) {
+            self.state = RetryState::Scheduled;
+        }
+    }
+}
+
+/// The properties of an [`Entry`] that decide which indexes and totals include it.
+#[derive(Clone, Copy)]
+struct Indexed {
+    state: RetryState,
+    due: Timestamp,
+    key: Option<u64>,
+    is_held: bool,
+    is_redriven: bool,
+    has_copy: bool,
+    occupies_window: bool,
+}
+
+impl Indexed {
+    fn of(entry: &Entry, holds_postponed: bool) -> Self {
+        Self {
+            state: entry.state,
+            due: entry.due,
+            key: entry.key,
+            is_held: entry.is_held(holds_postponed),
+            is_redriven: entry.is_redriven,
+            has_copy: entry.copy.is_some(),
+            occupies_window: entry.occupies_window(),
+        }
+    }
+
+    fn blocked_key(self) -> u64 {
+        self.key.expect("only a record with a key is blocked")
+    }
 }
 
 /// The redriven records of the queue.
@@ -189,23 +230,6 @@ impl RedrivenEntries {
     /// Returns the number of records that have spans in the window.
     pub(super) fn in_flight(&self) -> u64 {
         self.in_flight
-    }
-
-    fn put(&mut self, offset: u64, entry: Entry) {
-        if entry.state == RetryState::Due {
-            self.due.insert(offset);
-        }
-
-        self.in_flight += u64::from(entry.state.has_span());
-        self.entries.insert(offset, entry);
-    }
-
-    fn take(&mut self, offset: u64) -> Option<Entry> {
-        let entry = self.entries.remove(&offset)?;
-
-        self.due.remove(&offset);
-        self.in_flight -= u64::from(entry.state.has_span());
-        Some(entry)
     }
 }
 
@@ -269,7 +293,8 @@ impl Retries {
 
     /// Returns a record, redriven or not.
     pub(super) fn get(&self, offset: u64) -> Option<&Entry> {
-        self.entries.get(&offset).or(self.redriven.get(offset))
+        let unsettled = self.entries.get(&offset);
+        unsettled.or_else(|| self.redriven.get(offset))
     }
 
     /// Returns `true` if a record is in the queue and is not settled.
@@ -468,15 +493,23 @@ impl Retries {
 
     /// Changes a record, which must be in the queue. `change` must keep invariant 1.
     pub(super) fn update(&mut self, offset: u64, change: impl FnOnce(&mut Entry)) {
-        let mut entry = self.take(offset).expect("the record is in the queue");
-        let stored = |entry: &Entry| (entry.attempts, entry.due, entry.key_name.is_some());
-        let before = stored(&entry);
+        let holds_postponed = self.holds_postponed;
+        let entry = self.get_mut(offset).expect("the record is in the queue");
 
-        change(&mut entry);
-        if stored(&entry) != before {
+        let stored = |entry: &Entry| (entry.attempts, entry.due, entry.key_name.is_some());
+        let stored_before = stored(entry);
+        let before = Indexed::of(entry, holds_postponed);
+
+        change(entry);
+        entry.apply_hold(holds_postponed);
+        let is_unsaved = stored(entry) != stored_before;
+        let after = Indexed::of(entry, holds_postponed);
+
+        self.remove_from_indexes(offset, before);
+        self.add_to_indexes(offset, after);
+        if is_unsaved {
             self.note_unsaved(offset);
         }
-        self.put(offset, entry);
     }
 
     /// Removes a record, if it is in the queue. Returns `true` if that has unblocked another one.
@@ -531,10 +564,7 @@ impl Retries {
     /// Sets the error of a record that has just failed, if it waits in the queue.
     pub(super) fn set_error(&mut self, offset: u64, error: &Arc<LastError>) {
         // No index depends on the error, and the failure has already made the record unsaved.
-        let entry = self.entries.get_mut(&offset);
-        let entry = entry.or(self.redriven.entries.get_mut(&offset));
-
-        if let Some(entry) = entry.filter(|entry| !entry.state.has_span()) {
+        if let Some(entry) = self.get_mut(offset).filter(|entry| !entry.state.has_span()) {
             entry.error = Some(error.clone());
         }
     }
@@ -605,75 +635,86 @@ impl Retries {
 
         self.holds_postponed = true;
         for offset in offsets {
-            // Putting the record back applies the flag.
+            // Any update applies the flag.
             self.update(offset, |_| {});
         }
     }
 
-    fn is_held(&self, entry: &Entry) -> bool {
-        self.holds_postponed && entry.deferral == Deferral::Postponed
+    fn get_mut(&mut self, offset: u64) -> Option<&mut Entry> {
+        let unsettled = self.entries.get_mut(&offset);
+        unsettled.or_else(|| self.redriven.entries.get_mut(&offset))
     }
 
-    /// Adds a record to every index other than `active`.
     fn put(&mut self, offset: u64, mut entry: Entry) {
-        if entry.state == RetryState::Due && self.is_held(&entry) {
-            entry.state = RetryState::Scheduled;
-        }
-
-        if entry.state.is_blocked() {
-            self.blocked.insert((blocked_key(&entry), offset));
-        } else if entry.state == RetryState::Scheduled && !self.is_held(&entry) {
-            self.scheduled.insert((entry.due, offset));
-        }
+        entry.apply_hold(self.holds_postponed);
+        self.add_to_indexes(offset, Indexed::of(&entry, self.holds_postponed));
 
         if entry.is_redriven {
-            self.redriven.put(offset, entry);
+            self.redriven.entries.insert(offset, entry);
         } else {
-            self.put_unsettled(offset, entry);
+            self.entries.insert(offset, entry);
         }
     }
 
     /// Undoes [`put`](Self::put).
     fn take(&mut self, offset: u64) -> Option<Entry> {
-        let entry = self.take_unsettled(offset);
-        let entry = entry.or_else(|| self.redriven.take(offset))?;
+        let entry = self.entries.remove(&offset);
+        let entry = entry.or_else(|| self.redriven.entries.remove(&offset))?;
 
-        if entry.state.is_blocked() {
-            self.blocked.remove(&(blocked_key(&entry), offset));
-        } else if entry.state == RetryState::Scheduled {
-            self.scheduled.remove(&(entry.due, offset));
-        }
+        self.remove_from_indexes(offset, Indexed::of(&entry, self.holds_postponed));
         Some(entry)
     }
 
-    fn put_unsettled(&mut self, offset: u64, entry: Entry) {
-        if entry.state == RetryState::Due {
-            self.due.insert(offset);
+    /// Adds a record to the totals, and to every index other than `active`.
+    fn add_to_indexes(&mut self, offset: u64, record: Indexed) {
+        if record.state.is_blocked() {
+            self.blocked.insert((record.blocked_key(), offset));
+        } else if record.state == RetryState::Scheduled && !record.is_held {
+            self.scheduled.insert((record.due, offset));
+        } else if record.state == RetryState::Due {
+            self.due_index(record).insert(offset);
         }
 
-        if let (None, Some(without_copy)) = (&entry.copy, &mut self.without_copy) {
+        if record.is_redriven {
+            self.redriven.in_flight += u64::from(record.state.has_span());
+            return;
+        }
+
+        if let (false, Some(without_copy)) = (record.has_copy, &mut self.without_copy) {
             without_copy.insert(offset);
         }
-
-        self.in_flight += u64::from(entry.state.has_span());
-        self.occupying += u64::from(entry.occupies_window());
-        self.entries.insert(offset, entry);
+        self.in_flight += u64::from(record.state.has_span());
+        self.occupying += u64::from(record.occupies_window);
     }
 
-    fn take_unsettled(&mut self, offset: u64) -> Option<Entry> {
-        let entry = self.entries.remove(&offset)?;
-
-        if entry.state == RetryState::Due {
-            self.due.remove(&offset);
+    /// Undoes [`add_to_indexes`](Self::add_to_indexes).
+    fn remove_from_indexes(&mut self, offset: u64, record: Indexed) {
+        if record.state.is_blocked() {
+            self.blocked.remove(&(record.blocked_key(), offset));
+        } else if record.state == RetryState::Scheduled {
+            self.scheduled.remove(&(record.due, offset));
+        } else if record.state == RetryState::Due {
+            self.due_index(record).remove(&offset);
         }
 
-        if let (None, Some(without_copy)) = (&entry.copy, &mut self.without_copy) {
+        if record.is_redriven {
+            self.redriven.in_flight -= u64::from(record.state.has_span());
+            return;
+        }
+
+        if let (false, Some(without_copy)) = (record.has_copy, &mut self.without_copy) {
             without_copy.remove(&offset);
         }
+        self.in_flight -= u64::from(record.state.has_span());
+        self.occupying -= u64::from(record.occupies_window);
+    }
 
-        self.in_flight -= u64::from(entry.state.has_span());
-        self.occupying -= u64::from(entry.occupies_window());
-        Some(entry)
+    fn due_index(&mut self, record: Indexed) -> &mut BTreeSet<u64> {
+        if record.is_redriven {
+            &mut self.redriven.due
+        } else {
+            &mut self.due
+        }
     }
 }
 
@@ -693,7 +734,7 @@ impl Retries {
 
         let scheduled = in_state(RetryState::Scheduled).map(|(offset, entry)| (entry.due, offset));
         let blocked = select(&|entry| entry.state.is_blocked()).into_iter();
-        let blocked = blocked.map(|(at, entry)| (blocked_key(entry), at));
+        let blocked = blocked.map(|(at, entry)| (entry.key.unwrap(), at));
         assert_eq!(self.scheduled, BTreeSet::from_iter(scheduled));
         assert_eq!(self.blocked, BTreeSet::from_iter(blocked));
         assert_eq!(self.due, offsets(&is_due));
@@ -719,8 +760,4 @@ impl Retries {
         }
         assert_eq!(self.active, oldest);
     }
-}
-
-fn blocked_key(entry: &Entry) -> u64 {
-    entry.key.expect("only a record with a key is blocked")
 }
