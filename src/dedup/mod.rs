@@ -3,10 +3,13 @@
 //! Delivery is at least once. A [`Deduplicator`] makes a handler idempotent by remembering the keys
 //! of the records that it has processed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry as MapEntry;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, mem};
+
+use rustc_hash::FxHashMap;
 
 use crate::error::Failure;
 use crate::error::refusal::KeyInProgress;
@@ -63,11 +66,11 @@ pub struct Deduplicator<K> {
     history: Arc<Mutex<History<K>>>,
 }
 
-/// Identifies an entry. Ids are ordered by hash, and then by age.
+/// Identifies an entry.
 ///
 /// A `HashMap<K, _>` would call the key's `Hash` and `Eq` under the lock. With this id, a thread
 /// can visit the entries that have its hash one at a time, and compare each key after unlocking.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 struct EntryId {
     /// The hash of the entry's key.
     hash: u64,
@@ -76,51 +79,50 @@ struct EntryId {
 }
 
 struct History<K> {
-    entries: BTreeMap<EntryId, Entry<K>>,
+    /// The entries of each hash, oldest first. No list is empty.
+    entries: FxHashMap<u64, Vec<Entry<K>>>,
     /// The completed entries, oldest first.
     completed: VecDeque<EntryId>,
     next_sequence: u64,
 }
 
 struct Entry<K> {
+    sequence: u64,
     key: Arc<K>,
     is_completed: bool,
-    /// See [`KeyInProgress`].
-    first_deferral: Arc<OnceLock<Timestamp>>,
+    /// See [`KeyInProgress`]. It is allocated when another call finds the entry in progress.
+    first_deferral: Option<Arc<OnceLock<Timestamp>>>,
 }
 
 impl<K> History<K> {
     /// Returns the oldest entry that has the hash of `from` and is not older than it.
-    fn next_with_hash(&self, from: EntryId) -> Option<(EntryId, &Entry<K>)> {
-        let (&id, entry) = self.entries.range(from..).next()?;
-        (id.hash == from.hash).then_some((id, entry))
+    fn next_with_hash(&mut self, from: EntryId) -> Option<&mut Entry<K>> {
+        let list = self.entries.get_mut(&from.hash)?;
+        list.iter_mut()
+            .find(|entry| entry.sequence >= from.sequence)
     }
 
     /// Adds an entry that is in progress.
     fn insert(&mut self, hash: u64, key: Arc<K>) -> EntryId {
-        let id = EntryId {
-            hash,
-            sequence: self.next_sequence,
-        };
+        let sequence = self.next_sequence;
         self.next_sequence += 1;
 
-        self.entries.insert(
-            id,
-            Entry {
-                key,
-                is_completed: false,
-                first_deferral: Arc::default(),
-            },
-        );
-        id
+        // Two keys hardly ever have the same hash.
+        let list = self.entries.entry(hash).or_default();
+        list.reserve_exact(1);
+        list.push(Entry {
+            sequence,
+            key,
+            is_completed: false,
+            first_deferral: None,
+        });
+        EntryId { hash, sequence }
     }
 
     /// Marks an entry as completed. If more than `capacity` are, this removes and returns the
     /// oldest, for the caller to drop after unlocking.
     fn complete(&mut self, id: EntryId, capacity: usize) -> Option<Entry<K>> {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            entry.is_completed = true;
-        }
+        self.next_with_hash(id)?.is_completed = true;
 
         self.completed.push_back(id);
         if self.completed.len() <= capacity {
@@ -128,7 +130,24 @@ impl<K> History<K> {
         }
 
         let oldest = self.completed.pop_front()?;
-        self.entries.remove(&oldest)
+        self.remove(oldest)
+    }
+
+    fn remove(&mut self, id: EntryId) -> Option<Entry<K>> {
+        let MapEntry::Occupied(mut slot) = self.entries.entry(id.hash) else {
+            return None;
+        };
+
+        let list = slot.get_mut();
+        let index = list
+            .iter()
+            .position(|entry| entry.sequence == id.sequence)?;
+        let entry = list.remove(index);
+
+        if list.is_empty() {
+            slot.remove();
+        }
+        Some(entry)
     }
 }
 
@@ -137,7 +156,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
     /// addition to those in progress. An older key counts as new again.
     pub fn new(capacity: usize) -> Self {
         let history = History {
-            entries: BTreeMap::new(),
+            entries: FxHashMap::default(),
             completed: VecDeque::new(),
             next_sequence: 0,
         };
@@ -261,7 +280,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
         let mut unvisited = EntryId { hash, sequence: 0 };
         loop {
             let mut history = self.history.lock();
-            let Some((id, entry)) = history.next_with_hash(unvisited) else {
+            let Some(entry) = history.next_with_hash(unvisited) else {
                 let id = history.insert(hash, key);
                 return Ok(Some(Attempt {
                     deduplicator: self,
@@ -271,19 +290,17 @@ impl<K: Hash + Eq> Deduplicator<K> {
 
             // Comparing keys runs user code, so it needs a copy of the entry and no lock.
             let other = entry.key.clone();
-            let is_completed = entry.is_completed;
-            let refusal = KeyInProgress::new(&entry.first_deferral);
+            let refusal = (!entry.is_completed)
+                .then(|| KeyInProgress::new(entry.first_deferral.get_or_insert_default()));
+            unvisited.sequence = entry.sequence + 1;
             drop(history);
 
             if *other == *key {
-                if is_completed {
-                    return Ok(None);
-                }
-
-                return Err(Failure::key_in_progress(refusal));
+                return match refusal {
+                    Some(refusal) => Err(Failure::key_in_progress(refusal)),
+                    None => Ok(None),
+                };
             }
-
-            unvisited.sequence = id.sequence + 1;
         }
     }
 }
@@ -310,7 +327,7 @@ impl<K> Attempt<'_, K> {
 
 impl<K> Drop for Attempt<'_, K> {
     fn drop(&mut self) {
-        let entry = self.deduplicator.history.lock().entries.remove(&self.id);
+        let entry = self.deduplicator.history.lock().remove(self.id);
         unwind::drop_contained(entry);
     }
 }
