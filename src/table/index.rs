@@ -64,12 +64,11 @@ impl<K, T> Index<K, T> {
     }
 
     #[inline]
-    pub(super) fn get<Q>(&self, key: &Q) -> Option<&Entry<K, T>>
+    pub(super) fn get<Q>(&self, hash: usize, key: &Q) -> Option<&Entry<K, T>>
     where
         K: Borrow<Q>,
-        Q: Eq + Hash + ?Sized,
+        Q: Eq + ?Sized,
     {
-        let hash = hash_of(key);
         let len = self.len();
         let occupied = self.probe(hash).map_while(Slot::get);
 
