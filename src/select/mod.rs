@@ -121,6 +121,13 @@ impl Select {
         consumers: &mut [&mut dyn Selectable],
         timeout: Duration,
     ) -> Result<usize, RecvError> {
+        // Preparing to wait takes about as long as finding a consumer that is ready.
+        let waker = self.parker.waker();
+        let poll = |consumer: &mut dyn Selectable| poll_if_woken(consumer, waker);
+        if let Some(Ok(index)) = poll_in_turn(consumers, &mut self.next, poll) {
+            return Ok(index);
+        }
+
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
 
         let strategies = consumers.iter().map(|consumer| consumer.strategy());
@@ -182,6 +189,15 @@ impl Select {
             Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
         }
     }
+}
+
+/// Checks a consumer for records, unless it has been waiting since an earlier check.
+fn poll_if_woken(consumer: &mut dyn Selectable, waker: &Waker) -> Option<Poll<bool>> {
+    if consumer.is_waiting_in_select(waker) {
+        return Some(Poll::Pending);
+    }
+
+    consumer.poll_one_step(waker)
 }
 
 /// Returns the first ready consumer from `next` on, and filters whole backlogs only if there is
