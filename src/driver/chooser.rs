@@ -156,6 +156,15 @@ fn next_assigned_level(levels: &mut FairQueue, readers: &[PartitionReader]) -> u
     loop {
         let partition = levels.next_partition();
 
+        // A worker usually has every level.
+        let index = partition as usize;
+        if readers
+            .get(index)
+            .is_some_and(|reader| reader.partition == partition)
+        {
+            return index;
+        }
+
         if let Ok(index) = readers.binary_search_by_key(&partition, |reader| reader.partition) {
             return index;
         }
