@@ -10,6 +10,7 @@ mod failures;
 mod peers;
 mod receiving;
 mod scenarios;
+mod sockets;
 mod support;
 mod tasks;
 mod topics;

@@ -5,6 +5,7 @@ use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::hint::black_box;
 use std::io::Write;
 use std::sync::Mutex;
+use std::thread;
 
 use crossbeam_channel::{Select, bounded, unbounded};
 use dashmap::DashMap;
@@ -79,6 +80,40 @@ pub(crate) fn select(count: u64) -> f64 {
 
         assert_eq!(channels[select.ready()].1.recv(), Ok(index));
     })
+}
+
+pub(crate) fn select_round_trip(count: u64) -> f64 {
+    let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| unbounded()).unzip();
+    let (replies, reader) = unbounded();
+
+    let server = thread::spawn(move || {
+        let mut select = Select::new();
+        for receiver in &receivers {
+            select.recv(receiver);
+        }
+
+        loop {
+            let selected = select.select();
+            let receiver = &receivers[selected.index()];
+
+            let Ok(value) = selected.recv(receiver) else {
+                break;
+            };
+            replies.send(value).unwrap();
+        }
+    });
+
+    let mut next_channel = scattered(count);
+    let time = repeat(1, || {
+        let index = next_channel();
+        senders[index as usize].send(index).unwrap();
+
+        assert_eq!(reader.recv(), Ok(index));
+    });
+
+    drop(senders);
+    server.join().unwrap();
+    time
 }
 
 /// An item is pushed with its priority or due time, and then popped.

@@ -1,7 +1,9 @@
 //! The blocking ways to receive. An item is a record that is published, received and acknowledged.
 
+use std::thread;
+
 use ringlog::select::{Select, Selectable};
-use ringlog::{DeliveryOrder, GroupConfig, TopicConfig};
+use ringlog::{Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 
 use crate::support::{Adder, Fixture, publish, repeat, room_for, scattered, take};
 
@@ -142,21 +144,32 @@ pub(crate) fn priorities(levels: u64) -> f64 {
     })
 }
 
+/// Creates `count` topics, each with a consumer.
+fn topics_with_consumers(fixture: &Fixture, count: u64) -> (Vec<Topic<u64>>, Vec<Consumer<u64>>) {
+    let create = |index: u64| {
+        let topic = fixture
+            .broker
+            .create_topic(&index.to_string(), TopicConfig::new());
+        let topic = topic.unwrap();
+        let consumer = topic.consumer(GroupConfig::earliest()).unwrap();
+
+        (topic, consumer)
+    };
+    (0..count).map(create).unzip()
+}
+
+/// Receives a record from any of the `consumers`. Returns `None` once all of them are closed.
+fn take_any(select: &mut Select, consumers: &mut [Consumer<u64>]) -> Option<u64> {
+    let mut all = Vec::from_iter(consumers.iter_mut().map(|c| c as &mut dyn Selectable));
+    let ready = select.ready(&mut all).ok()?;
+
+    Some(take(&mut consumers[ready]))
+}
+
 /// Each record goes to another topic, and is received before the next one.
 pub(crate) fn select(count: u64) -> f64 {
     let fixture = Fixture::new();
-    let create = |index: u64| {
-        fixture
-            .broker
-            .create_topic(&index.to_string(), TopicConfig::new())
-    };
-    let topics = Vec::from_iter((0..count).map(|index| create(index).unwrap()));
-    let mut consumers = Vec::from_iter(
-        topics
-            .iter()
-            .map(|topic| topic.consumer(GroupConfig::earliest()).unwrap()),
-    );
-
+    let (topics, mut consumers) = topics_with_consumers(&fixture, count);
     let mut select = Select::new();
     let mut next_topic = scattered(count);
 
@@ -164,8 +177,35 @@ pub(crate) fn select(count: u64) -> f64 {
         let index = next_topic();
         topics[index as usize].publish(index).unwrap();
 
-        let mut all = Vec::from_iter(consumers.iter_mut().map(|c| c as &mut dyn Selectable));
-        let ready = select.ready(&mut all).unwrap();
-        assert_eq!(take(&mut consumers[ready]), index);
+        assert_eq!(take_any(&mut select, &mut consumers), Some(index));
     })
+}
+
+/// Another thread selects, and sends each record back.
+pub(crate) fn select_round_trip(count: u64) -> f64 {
+    let fixture = Fixture::new();
+    let (topics, mut consumers) = topics_with_consumers(&fixture, count);
+    let (replies, group) = fixture.group(TopicConfig::new(), GroupConfig::earliest());
+    let mut reader = group.consumer("member").unwrap();
+
+    let server = thread::spawn(move || {
+        let mut select = Select::new();
+        while let Some(value) = take_any(&mut select, &mut consumers) {
+            replies.publish(value).unwrap();
+        }
+    });
+
+    let mut next_topic = scattered(count);
+    let time = repeat(1, || {
+        let index = next_topic();
+        topics[index as usize].publish(index).unwrap();
+
+        let batch = reader.recv(1).unwrap();
+        assert!(batch.iter().all(|record| *record == index));
+        batch.ack().unwrap();
+    });
+
+    drop(fixture);
+    server.join().unwrap();
+    time
 }

@@ -1,6 +1,6 @@
 //! The table of scenarios.
 
-use crate::{failures, peers, receiving, tasks, topics};
+use crate::{failures, peers, receiving, sockets, tasks, topics};
 
 /// Runs a workload of some size, checks its results, and returns the nanoseconds for one item.
 pub(crate) type Run = fn(u64) -> f64;
@@ -39,6 +39,7 @@ const FULL_CHANNEL: Peer = peer("crossbeam-channel", peers::full_channel);
 const CHANNELS: Peer = peer("a channel for each", peers::channel_for_each);
 const NEW_CHANNEL: Peer = peer("a map of channels", peers::map_of_channels);
 const SELECT: Peer = peer("crossbeam's `Select`", peers::select);
+const SELECT_REPLY: Peer = peer("crossbeam's `Select`", peers::select_round_trip);
 const HEAP: Peer = peer("a locked heap", peers::heap);
 const QUEUES: Peer = peer("a locked map of queues", peers::map_of_queues);
 const SEARCH: Peer = peer("a binary search", peers::binary_search);
@@ -46,6 +47,7 @@ const MAP_INSERT: Peer = peer("DashMap", peers::map_insert);
 const MAP_GET: Peer = peer("DashMap", peers::map_get);
 const MPSC: Peer = peer("tokio's `mpsc`", tasks::mpsc);
 const BROADCAST: Peer = peer("tokio's `broadcast`", tasks::broadcast);
+const SOCKETS: Peer = peer("tokio's `broadcast`", sockets::broadcast);
 const FILE: Peer = peer("a write with `fdatasync`", peers::synced_file);
 
 #[rustfmt::skip]
@@ -64,12 +66,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     row("A member of N quiet partitions", 200, receiving::quiet_partitions, CHANNEL),
     row("N priorities", 3, receiving::priorities, HEAP),
     row("`Select` over N consumers", 8, receiving::select, SELECT),
+    row("A round trip through `Select` over N consumers", 8, receiving::select_round_trip, SELECT_REPLY),
     row("`recv_async(1)`, N records waiting", 1_000, tasks::recv_async, MPSC),
     row("A stream, N records waiting", 1_000, tasks::stream, MPSC),
     row("`run(1)`, N records waiting", 1_000, tasks::run, MPSC),
     row("N streams with `DropOldest`", 100, tasks::lossy_streams, BROADCAST),
     row("N tasks with `recv_async` and `DropOldest`", 100, tasks::lossy_receivers, BROADCAST),
     row("N streams of a single producer", 100, tasks::streams_of_producer, BROADCAST),
+    row("N streams of a single producer to a socket, on two workers", 100, sockets::streams_of_producer, SOCKETS),
     row("N retries", 500, failures::retries, HEAP),
     row("N retries with `max_age`", 500, failures::retries_with_max_age, HEAP),
     row("N records behind a busy key, with `max_age`", 500, failures::busy_key, QUEUES),
