@@ -32,7 +32,6 @@ use crate::policy::seek_plan::SeekPlan;
 use crate::position::Position;
 use crate::stats::{Diagnosis, RedriveReport, Retry};
 use crate::sync::ArcCell;
-use crate::wait::CancellationToken;
 
 /// A handle of a group for the methods that do not use the payload type.
 type UntypedGroup = Group<()>;
@@ -43,7 +42,6 @@ pub(super) struct Running {
     broker: Weak<Inner>,
     context: Weak<Context>,
     topics: Weak<ArcCell<Registry>>,
-    stopped: CancellationToken,
     stalls: Stalls,
     stall_threshold: Duration,
 }
@@ -54,7 +52,6 @@ impl Running {
             broker: Arc::downgrade(&broker.0),
             context: Arc::downgrade(&broker.0.context),
             topics: Arc::downgrade(&broker.0.topics),
-            stopped: broker.0.stopped.clone(),
             stalls: Stalls::default(),
             stall_threshold,
         }
@@ -130,7 +127,7 @@ impl Target for Running {
 
         Ok(Overview {
             time: survey.now,
-            state: handle::state(&context, &self.stopped),
+            state: context.shutdown().state(),
             storage,
             problems,
             topics,

@@ -65,7 +65,7 @@ pub use task::{Step, Task};
 pub(crate) use alarm::{Alarm, AlarmSet};
 pub(crate) use clock::ContainedClock;
 pub(crate) use offload::offload;
-pub(crate) use runtime::{HaltedPartition, Runtime};
+pub(crate) use runtime::Runtime;
 pub(crate) use scheduler::Scheduler;
 pub(crate) use stack::with_stack_for;
 pub(crate) use task::Job;

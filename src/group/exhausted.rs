@@ -95,7 +95,7 @@ impl GroupState {
         let job = StoreDeadLetters {
             group: self.this.upgrade().expect("the caller has the group"),
             partition: cause.partition,
-            finished: self.runtime().begin_dead_letter_job(),
+            finished: self.runtime().shutdown.begin_dead_letter_job(),
         };
 
         // If there is no thread for the job, its destructor does the work.

@@ -193,7 +193,7 @@ impl PartitionView<'_> {
         self.after_return();
 
         // A close does not wait for a late retry, and that of a redriven record has not woken it.
-        if has_queue && self.group.runtime().closing.is_cancelled() {
+        if has_queue && self.group.runtime().shutdown.is_closing() {
             self.log().wake_commit_waiters();
         }
 

@@ -22,15 +22,12 @@ thread_local! {
 }
 
 /// Returns `true` if the caller is an offset store for which a close is waiting.
-pub(in crate::broker) fn is_saving_offsets() -> bool {
+pub(super) fn is_saving_offsets() -> bool {
     IS_SAVING.get()
 }
 
 /// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
-pub(in crate::broker) async fn save_offsets(
-    groups: &[Arc<GroupState>],
-    waits: Waits<'_>,
-) -> Vec<Error> {
+pub(super) async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -> Vec<Error> {
     let mut groups = groups.to_vec();
     groups.retain(|group| group.settings.store.is_some());
     if groups.is_empty() {

@@ -23,7 +23,7 @@ pub(crate) fn backup(
     complete(wait_for_request(storage, storage.flush(), waits))?;
 
     // Closing the store waits for the scan.
-    let sealed = &waits.runtime.sealed;
+    let sealed = &waits.runtime.shutdown.sealed;
     let check_open = || {
         if sealed.is_cancelled() {
             return Err(StorageError::new(

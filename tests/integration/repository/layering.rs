@@ -39,8 +39,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("wait", &[]),
     ("log", &["ring", "wait"]),
     ("delivery", &["ring", "wait", "log"]),
-    ("executor", &["wait"]),
-    ("group", &["ring", "wait", "log", "delivery", "executor"]),
+    ("shutdown", &["wait"]),
+    ("executor", &["wait", "shutdown"]),
+    (
+        "group",
+        &["ring", "wait", "log", "delivery", "shutdown", "executor"],
+    ),
     (
         "driver",
         &["ring", "wait", "log", "delivery", "executor", "group"],
@@ -60,7 +64,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend", "config",
+            "ring", "wait", "log", "delivery", "shutdown", "executor", "group", "driver",
+            "backend", "config",
         ],
     ),
     ("select", &["wait", "driver"]),
