@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::any_codec::AnyCodec;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::Error;
-use crate::group::dead_letter_index::FailedRecord;
+use crate::group::dead_letters::index::FailedRecord;
 use crate::group::{GroupState, PreparedRedrive};
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 

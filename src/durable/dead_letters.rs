@@ -23,8 +23,8 @@ use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::dead_letter::AnyDeadLetter;
 use crate::error::StorageError;
-use crate::group::dead_letter_index::FailedRecord;
-use crate::group::dead_letters::{
+use crate::group::dead_letters::index::FailedRecord;
+use crate::group::dead_letters::queue::{
     DeadLetterChanges, DeadLetterIds, DeadLetterQueue, DeadLetterStore,
 };
 use crate::position::Position;

@@ -1,18 +1,36 @@
-//! Settling records under the cursor's lock.
+//! Settling records under the cursor's lock, and deciding what a failure does to them.
+//!
+//! A failure takes these steps:
+//!
+//! 1. [`GroupState::outcome_of`] turns it into an [`Outcome`]. A record whose handler meets
+//!    backpressure is *deferred*: it is delivered again after a delay, and uses no attempt.
+//! 2. The window applies that outcome, and returns the records that have used their last attempt.
+//! 3. [`dead_letters`](super::dead_letters) builds and stores the dead letters of those records.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::exhausted::Payloads;
+use super::dead_letters::Payloads;
+use super::membership::{ClosePhase, Member};
 use super::state::{GroupState, PartitionView};
 use crate::delivery::MemberId;
 use crate::delivery::intake::{Check, FilterResult};
+use crate::delivery::progress::Progress;
 use crate::delivery::window::{DeliveryId, LastError, Outcome, SettleErrorKind, Settled};
+use crate::error::failure::Disposition;
+use crate::error::refusal::{Closed, Refusal};
 use crate::error::{Failure, SettleError};
 use crate::position::Position;
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::trace;
+
+/// The delay of a deferred record whose failure has none.
+const DEFAULT_DELAY: Duration = Duration::from_millis(100);
+
+/// The shortest delay of a deferred or postponed record. Without one, its member would spin.
+const MIN_DELAY: Duration = Duration::from_millis(1);
 
 /// What a member does with records that it has received.
 pub(crate) enum Action {
@@ -143,6 +161,29 @@ impl PartitionView<'_> {
         result
     }
 
+    /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and
+    /// removes the dead letters of the redriven ones.
+    #[inline]
+    fn update_with_acks<R>(self, operation: impl FnOnce(&mut Progress) -> R) -> R {
+        let (result, removed) = self.update(|progress| {
+            let result = operation(progress);
+            let has_queue = progress.window.has_retry_queue();
+
+            (
+                result,
+                has_queue.then(|| self.remove_acked_dead_letters(progress)),
+            )
+        });
+
+        if let Some(Some(removed)) = removed {
+            self.after_redrive();
+
+            // Dropping a payload runs user code, so it must happen outside the lock.
+            drop(removed);
+        }
+        result
+    }
+
     /// Wakes a backend that saves single records. A settle above an unsettled record commits
     /// nothing, and must be saved all the same.
     #[inline]
@@ -221,5 +262,91 @@ impl PartitionView<'_> {
         if self.group.can_be_lapped() {
             self.log().wake_commit_waiters();
         }
+    }
+}
+
+/// What a failure means.
+impl GroupState {
+    /// Decides what a failure does to a delivery whose last record is at `last`. Also returns the
+    /// delivery's member if that must stop.
+    fn outcome_of(
+        &self,
+        failure: &Failure,
+        id: DeliveryId,
+        last: Position,
+    ) -> (Outcome, Option<Arc<Member>>) {
+        let delay = match failure.disposition() {
+            Disposition::Retry => None,
+            Disposition::RetryAfter(delay) => Some(delay),
+            Disposition::Postpone(delay) => return (Outcome::Postpone(delay.max(MIN_DELAY)), None),
+            Disposition::Reject => return (Outcome::Reject, None),
+        };
+
+        // A handler that halts may have applied the record to its state before it was refused.
+        let may_defer = !self.settings.window.halts_on_failure;
+
+        match failure.refusal() {
+            Some(Refusal::Backpressure(topic)) if may_defer => {
+                self.full_topics.note_deferral(last, topic);
+
+                let delay = delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY);
+                return (Outcome::Defer(delay), None);
+            }
+            Some(Refusal::KeyInProgress(key)) if may_defer => {
+                if key.try_defer(self.runtime().clock.now()) {
+                    return (Outcome::Defer(DEFAULT_DELAY), None);
+                }
+            }
+            Some(refusal) if self.is_own_shutdown(refusal) => {
+                // No later record could be published either, so the member must not continue.
+                if let Some(member) = self.partition(last.partition).holder_in_shutdown(id) {
+                    return (Outcome::Release, Some(member));
+                }
+            }
+            // A topic that has ended, is deleted or belongs to another broker says nothing about
+            // the other records.
+            Some(_) | None => {}
+        }
+
+        (Outcome::Nack(delay), None)
+    }
+
+    /// Returns `true` if the cause of a refusal is a shutdown in this group's broker.
+    fn is_own_shutdown(&self, refusal: &Refusal) -> bool {
+        match refusal {
+            Refusal::Closed(closed) => closed.is_shutdown_of(self.runtime()),
+            // `Ended` names no broker. Our close can be its cause only if it has sealed the topics,
+            // because it closes the backends after that.
+            Refusal::Ended => self.runtime().shutdown.sealed.is_cancelled(),
+            Refusal::Backpressure(_) | Refusal::KeyInProgress(_) => false,
+        }
+    }
+
+    /// Stops a member whose publish has been refused because of a shutdown.
+    pub(crate) fn stop_refused_member(&self, member: &Member) {
+        // Handlers may still publish to the topic. If an ephemeral group ended with this member,
+        // their records would be missing from the close's report.
+        if self.runtime().shutdown.is_closing() {
+            self.membership.set_close_phase(ClosePhase::Sealing);
+        }
+
+        self.stop_member(member);
+    }
+
+    /// Returns the failure of a handler whose publish has been refused because of a shutdown.
+    pub(crate) fn shutdown_failure(&self) -> Failure {
+        Failure::from(Closed::by_shutdown(self.runtime()))
+    }
+}
+
+impl PartitionView<'_> {
+    /// Returns the member of a delivery, if that member is stopping or its broker is closing.
+    fn holder_in_shutdown(self, id: DeliveryId) -> Option<Arc<Member>> {
+        let cursor = self.cursor();
+        let holder = cursor.inspect(|progress| progress.window.holder_of(id))?;
+        let member = self.group.membership.find_member(holder)?;
+
+        let is_shutdown = self.group.runtime().shutdown.is_closing() || member.is_stopping();
+        is_shutdown.then_some(member)
     }
 }

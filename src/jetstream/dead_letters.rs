@@ -20,7 +20,7 @@ use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead
 use crate::backend::redrive::prepare;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::StorageError;
-use crate::group::dead_letter_index::FailedRecord;
+use crate::group::dead_letters::index::FailedRecord;
 use crate::group::{GroupState, PreparedRedrive};
 use crate::stats::redrive::RedriveRefusal;
 use crate::sync::Mutex;

@@ -8,7 +8,7 @@
 //! the first record. Every remote record has a timestamp, so a dead letter without one has no duplicates.
 
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
-use crate::group::dead_letter_index::{DeadLetterIndex, FailedRecord};
+use crate::group::dead_letters::index::{DeadLetterIndex, FailedRecord};
 
 #[derive(Default)]
 pub(super) struct Duplicates {

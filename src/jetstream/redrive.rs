@@ -25,7 +25,7 @@ use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::dead_letter::DeadLetterId;
 use crate::error::StorageError;
-use crate::group::dead_letters::SettledRedrive;
+use crate::group::dead_letters::queue::SettledRedrive;
 use crate::group::{GroupState, PreparedRedrive};
 use crate::position::Position;
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};

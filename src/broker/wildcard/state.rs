@@ -9,7 +9,7 @@ use crate::broker::topic::state::Entry;
 use crate::error::Error;
 use crate::executor::Runtime;
 use crate::group::GroupState;
-use crate::group::dead_letters::DeadLetterQueue;
+use crate::group::dead_letters::queue::DeadLetterQueue;
 use crate::stats::GroupStats;
 use crate::sync::Mutex;
 

@@ -25,7 +25,7 @@ use crate::durable::format::{
 use crate::durable::store::Change;
 use crate::durable::withheld;
 use crate::error::{StorageError, StorageErrorKind};
-use crate::group::dead_letters::DeadLetterIds;
+use crate::group::dead_letters::queue::DeadLetterIds;
 use crate::policy::RetentionPolicy;
 use crate::position::MAX_PARTITIONS;
 

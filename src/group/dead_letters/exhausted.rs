@@ -8,16 +8,17 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::current::{HandlerScope, RunningHandler};
 use super::exhausted_queue::{Cause, ExhaustedQueue};
-use super::loading::{DiskAccess, READ_THREAD};
-use super::membership::Worker;
-use super::state::{GroupState, PartitionView};
+use super::queue::SettledRedrive;
 use crate::dead_letter::{AnyDeadLetter, Details, Undecodable};
 use crate::delivery::source::{Fetched, Redriven};
 use crate::delivery::window::Exhausted;
 use crate::error::Failure;
 use crate::executor::{Job, Step};
+use crate::group::current::{HandlerScope, RunningHandler};
+use crate::group::loading::{DiskAccess, READ_THREAD};
+use crate::group::membership::Worker;
+use crate::group::state::{GroupState, PartitionView};
 use crate::position::Position;
 use crate::ring::Reader;
 use crate::trace;
@@ -144,6 +145,28 @@ impl GroupState {
         Built::Stored
     }
 
+    /// Queues a dead letter under the cursor's lock, and removes the one that it replaces after a
+    /// [redrive](super::redrive). The caller must drop the result without holding a lock.
+    #[must_use]
+    fn queue_dead_letter(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
+        let Some(old) = dead_letter
+            .details
+            .replaces
+            .filter(|_| !self.owns_dead_letters())
+        else {
+            return self.dead_letters.push(dead_letter);
+        };
+
+        // The backend sends the new dead letter before it removes the old one.
+        let partition = &self.partitions[dead_letter.position().partition as usize];
+        self.dead_letters.push_replacement(dead_letter);
+        partition
+            .settled_redrives
+            .lock()
+            .push(SettledRedrive::Failed(old));
+        None
+    }
+
     /// Copies the payload and calls the group's hook, which counts as a handler.
     fn build_dead_letter(
         &self,
@@ -186,7 +209,7 @@ impl GroupState {
 }
 
 impl<'a> PartitionView<'a> {
-    pub(super) fn exhausted(self) -> &'a ExhaustedQueue {
+    pub(in crate::group) fn exhausted(self) -> &'a ExhaustedQueue {
         &self.group.partitions[self.index as usize].exhausted
     }
 
@@ -222,7 +245,11 @@ impl<'a> PartitionView<'a> {
 
     /// Does what [`dead_letter`](Self::dead_letter) does for one record that no member has, and can
     /// block to read it. Returns `false` if the record has been fenced meanwhile.
-    pub(super) fn dead_letter_blocking(self, record: Exhausted, failure: Failure) -> bool {
+    pub(in crate::group) fn dead_letter_blocking(
+        self,
+        record: Exhausted,
+        failure: Failure,
+    ) -> bool {
         let cause = self.cause_of(failure);
         let may_read_disk = true;
 

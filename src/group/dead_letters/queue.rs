@@ -13,7 +13,6 @@
 //! 5. The index has only present ids. Once [`build_index`](DeadLetterQueue::build_index) has
 //!    returned, it has all that are readable, so a group that never redrives pays nothing for it.
 
-use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::mem;
 use std::ops::Range;
@@ -21,90 +20,17 @@ use std::sync::Arc;
 
 use rangemap::RangeSet;
 
-use super::dead_letter_index::{DeadLetterIndex, FailedRecord};
-use crate::dead_letter::{AnyDeadLetter, DeadLetterId, Details};
+use super::index::{DeadLetterIndex, FailedRecord};
+use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::{Error, StorageError};
 use crate::executor::mode::Waits;
 use crate::executor::offload;
 use crate::position::Position;
-use crate::ring::{CopiedRecords, Reader};
 use crate::sync::Mutex;
-use crate::sync::unwind::{self, ContainedArc};
 
 /// The number of stored dead letters that also stay in memory. These keep the types of their
 /// errors, and can be read after the broker has closed.
 const KEPT_IN_MEMORY: usize = 1024;
-
-/// The form in which a new dead letter keeps its payload.
-pub(crate) enum PayloadCopy {
-    Value(Arc<dyn Any + Send + Sync>),
-    Encoded(Arc<[u8]>),
-}
-
-/// Copies the payload of the record that a reader has borrowed at an offset.
-pub(crate) type CopyPayload = dyn Fn(&Reader, u64) -> Option<PayloadCopy> + Send + Sync;
-/// Copies the payload of a dead letter to a record at its offset.
-pub(crate) type CopyToRecord = dyn Fn(&AnyDeadLetter) -> Option<CopiedRecords> + Send + Sync;
-/// Receives each dead letter.
-pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
-
-#[derive(Clone)]
-pub(crate) struct DeadLetterConfig {
-    pub(crate) capacity: usize,
-    /// Whether a record that cannot be decoded becomes a dead letter instead of stopping the group.
-    pub(crate) takes_undecodable: bool,
-    pub(crate) copy_payload: ContainedArc<CopyPayload>,
-    pub(crate) copy_to_record: ContainedArc<CopyToRecord>,
-    /// The type of the user's copy function, if that has no state, so that its type identifies it.
-    pub(crate) copy_type: Option<TypeId>,
-    pub(crate) hook: Option<ContainedArc<Hook>>,
-}
-
-impl DeadLetterConfig {
-    /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
-    pub(super) fn build(&self, reader: &Reader, mut details: Details) -> AnyDeadLetter {
-        // A copy that panics leaves the dead letter without a payload.
-        let copy = || (self.copy_payload)(reader, details.position.offset);
-        let payload = match unwind::contain(copy).flatten() {
-            Some(PayloadCopy::Value(value)) => Some(value.into()),
-            Some(PayloadCopy::Encoded(bytes)) => {
-                details.bytes = Some(bytes);
-                None
-            }
-            None => None,
-        };
-
-        self.call_hook(AnyDeadLetter {
-            id: None,
-            payload,
-            details,
-        })
-    }
-
-    /// Does what [`build`](Self::build) does for a record whose redrive has failed.
-    pub(super) fn rebuild(&self, old: &AnyDeadLetter, details: Details) -> AnyDeadLetter {
-        let details = Details {
-            timestamp: old.details.timestamp,
-            bytes: old.details.bytes.clone(),
-            replaces: old.id,
-            ..details
-        };
-
-        self.call_hook(AnyDeadLetter {
-            id: None,
-            payload: old.payload.clone(),
-            details,
-        })
-    }
-
-    fn call_hook(&self, mut dead_letter: AnyDeadLetter) -> AnyDeadLetter {
-        if let Some(hook) = &self.hook {
-            let returned = unwind::contain(|| hook(dead_letter.clone()));
-            dead_letter.details.is_handled = returned.is_some();
-        }
-        dead_letter
-    }
-}
 
 /// The ids of a group's dead letters.
 #[derive(Default)]
@@ -254,7 +180,7 @@ impl State {
 
 /// Adding and removing.
 impl DeadLetterQueue {
-    pub(super) fn new(capacity: usize, restored: RestoredDeadLetters) -> Self {
+    pub(in crate::group) fn new(capacity: usize, restored: RestoredDeadLetters) -> Self {
         let present = restored.ids.present.iter();
         let state = State {
             len: present.map(|ids| ids.end - ids.start).sum(),
@@ -398,7 +324,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns the newest dead letter that is in memory.
-    pub(super) fn newest(&self) -> Option<AnyDeadLetter> {
+    pub(in crate::group) fn newest(&self) -> Option<AnyDeadLetter> {
         let state = self.state.lock();
         state.in_memory.values().next_back().cloned()
     }
@@ -412,7 +338,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns `true` if a dead letter in memory is that of a record.
-    pub(super) fn has_position(&self, position: Position) -> bool {
+    pub(in crate::group) fn has_position(&self, position: Position) -> bool {
         let state = self.state.lock();
         let mut in_memory = state.in_memory.values();
 
@@ -426,7 +352,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns the number of dead letters, in the queue or evicted, that no hook has handled.
-    pub(super) fn unhandled(&self) -> u64 {
+    pub(in crate::group) fn unhandled(&self) -> u64 {
         let state = self.state.lock();
         let in_memory = state.in_memory.values();
         let handled = in_memory.filter(|dead_letter| dead_letter.details.is_handled);

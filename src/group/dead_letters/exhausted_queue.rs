@@ -37,7 +37,7 @@ impl Cause {
 /// The exhausted records of one partition that wait for its job, oldest first. The window's
 /// `max_in_flight` bounds their number. The lock is taken after the window's.
 #[derive(Default)]
-pub(super) struct ExhaustedQueue(Mutex<VecDeque<(Exhausted, Cause)>>);
+pub(in crate::group) struct ExhaustedQueue(Mutex<VecDeque<(Exhausted, Cause)>>);
 
 impl ExhaustedQueue {
     /// Adds records. Returns `true` if the caller must start the job.
@@ -62,7 +62,7 @@ impl ExhaustedQueue {
         queue.is_empty()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::group) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 }

@@ -7,7 +7,7 @@
 //! 2. Under the cursor's lock, the record enters the retry queue. The dead letter stays as it is.
 //! 3. The critical section that acknowledges the record, or gives it a new dead letter, also removes
 //!    the old one. An ack also removes the record's other dead letters, which the caller has
-//!    [indexed](super::dead_letter_index) before step 1. A remote group leaves all of that to the
+//!    [indexed](super::index) before step 1. A remote group leaves all of that to the
 //!    backend, which first waits for the record's outputs.
 //!
 //! So whatever cancels a redrive has nothing to undo, and a drain that sees no redriven record also
@@ -17,14 +17,14 @@ use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::dead_letter_index::FailedRecord;
-use super::dead_letters::SettledRedrive;
-use super::state::{GroupState, PartitionView};
+use super::index::FailedRecord;
+use super::queue::SettledRedrive;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
 use crate::delivery::source::{KeyHashes, Redriven};
 use crate::delivery::window::{RecordCopy, RedrivenRecord};
 use crate::error::Error;
+use crate::group::state::{GroupState, PartitionView};
 use crate::position::Position;
 use crate::ring::{CopiedRecords, Reader};
 use crate::stats::redrive::RedriveRefusal;
@@ -136,30 +136,8 @@ impl GroupState {
     }
 
     /// Returns `false` if a server has the dead letters, and the queue only those on their way there.
-    fn owns_dead_letters(&self) -> bool {
+    pub(super) fn owns_dead_letters(&self) -> bool {
         !self.partition(0).log().is_remote()
-    }
-
-    /// Queues a dead letter under the cursor's lock, and takes step 3 if it replaces another. The
-    /// caller must drop the result without holding a lock.
-    #[must_use]
-    pub(super) fn queue_dead_letter(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
-        let Some(old) = dead_letter
-            .details
-            .replaces
-            .filter(|_| !self.owns_dead_letters())
-        else {
-            return self.dead_letters.push(dead_letter);
-        };
-
-        // The backend sends the new dead letter before it removes the old one.
-        let partition = &self.partitions[dead_letter.position().partition as usize];
-        self.dead_letters.push_replacement(dead_letter);
-        partition
-            .settled_redrives
-            .lock()
-            .push(SettledRedrive::Failed(old));
-        None
     }
 
     /// Returns the number of redriven records that are not settled again yet.
@@ -184,30 +162,13 @@ impl PartitionView<'_> {
             .inspect(|progress| progress.window.accepts_redrives() && progress.can_redrive(offset))
     }
 
-    /// Runs an operation that can acknowledge records, as [`update`](Self::update) does, and takes
-    /// step 3 for the redriven ones.
-    #[inline]
-    pub(super) fn update_with_acks<R>(self, operation: impl FnOnce(&mut Progress) -> R) -> R {
-        let (result, removed) = self.update(|progress| {
-            let result = operation(progress);
-            let has_queue = progress.window.has_retry_queue();
-
-            (result, has_queue.then(|| self.remove_acked(progress)))
-        });
-
-        if let Some(Some(removed)) = removed {
-            self.after_redrive();
-
-            // Dropping a payload runs user code, so it must happen outside the lock.
-            drop(removed);
-        }
-        result
-    }
-
-    /// Removes the dead letters of the redriven records that have just been acknowledged, and
-    /// returns those in memory. Returns `None` if there is no such record.
+    /// Takes step 3 for the redriven records that have just been acknowledged, and returns their
+    /// dead letters in memory. Returns `None` if there is no such record.
     #[cold]
-    fn remove_acked(self, progress: &mut Progress) -> Option<Vec<AnyDeadLetter>> {
+    pub(in crate::group) fn remove_acked_dead_letters(
+        self,
+        progress: &mut Progress,
+    ) -> Option<Vec<AnyDeadLetter>> {
         let acked = progress.window.take_acked_redriven();
 
         let mut removed = Vec::new();
@@ -226,7 +187,7 @@ impl PartitionView<'_> {
     }
 
     /// Wakes the drains and the storage, because the end of a redrive moves no offset.
-    pub(super) fn after_redrive(self) {
+    pub(in crate::group) fn after_redrive(self) {
         self.log().wake_commit_waiters();
     }
 
