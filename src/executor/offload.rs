@@ -3,12 +3,10 @@
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
-use std::task::Waker;
-use std::thread;
 use std::time::Duration;
 
 use super::mode::{Mode, Waits};
-use super::task::{Job, Step};
+use super::one_shot::OneShot;
 use crate::error::Error;
 use crate::sync::Mutex;
 use crate::wait::CancellationToken;
@@ -29,13 +27,17 @@ pub(crate) async fn offload<R: Send + 'static>(
     }
 
     let result = Arc::new(Mutex::new(None));
-    let done = CancellationToken::new();
-    let job = Offloaded {
-        call: Some(call),
-        payload_size,
-        result: result.clone(),
-        done: done.clone(),
+    let job_result = result.clone();
+    let run = move || {
+        let outcome = panic::catch_unwind(AssertUnwindSafe(call));
+        *job_result.lock() = Some(outcome);
     };
+
+    let done = CancellationToken::new();
+    let job_done = done.clone();
+    let job = OneShot::new(run)
+        .with_payload_size(payload_size)
+        .on_drop(move || job_done.cancel());
     waits.runtime.spawn("ringlog-io", job)?;
 
     // The deadline is ignored, as it is for a blocking caller, which cannot interrupt `call`.
@@ -50,34 +52,5 @@ pub(crate) async fn offload<R: Send + 'static>(
             let error = io::Error::other("the executor has dropped the task");
             Err(Error::Spawn(error.into()))
         }
-    }
-}
-
-struct Offloaded<F, R> {
-    call: Option<F>,
-    payload_size: usize,
-    result: Arc<Mutex<Option<thread::Result<R>>>>,
-    /// Cancelled when the job is dropped, whether or not it has run.
-    done: CancellationToken,
-}
-
-impl<F: FnOnce() -> R + Send, R: Send> Job for Offloaded<F, R> {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        if let Some(call) = self.call.take() {
-            let result = panic::catch_unwind(AssertUnwindSafe(call));
-            *self.result.lock() = Some(result);
-        }
-
-        Step::Done
-    }
-
-    fn payload_size(&self) -> usize {
-        self.payload_size
-    }
-}
-
-impl<F, R> Drop for Offloaded<F, R> {
-    fn drop(&mut self) {
-        self.done.cancel();
     }
 }

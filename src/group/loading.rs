@@ -7,13 +7,12 @@
 //! 3. The member's waker is in place before it looks at the source, as for any change of the
 //!    window. So it either finds the result or is woken.
 
-use std::sync::{Arc, Weak};
-use std::task::Waker;
+use std::sync::Arc;
 
 use super::membership::{Membership, Polls};
 use crate::delivery::cursor::Effects;
 use crate::delivery::source::{Fetched, Source, StoredRecords};
-use crate::executor::{Job, Step};
+use crate::executor::{Job, OneShot};
 use crate::ring::Reader;
 
 /// The name of the threads that read stored records.
@@ -53,12 +52,7 @@ impl DiskAccess<'_> {
         }
 
         if stored.begin_load() {
-            let job = Load {
-                stored: stored.clone(),
-                offset,
-                membership: Arc::downgrade(membership),
-                partition,
-            };
+            let job = load_job(stored, offset, membership, partition);
 
             // Without a thread, blocking is the only way to continue.
             if membership.runtime.spawn(READ_THREAD, job).is_err() {
@@ -78,41 +72,35 @@ impl DiskAccess<'_> {
     }
 }
 
-/// The job that reads and decodes the records from one offset on.
-struct Load {
-    stored: Arc<StoredRecords>,
+/// Returns the job that reads and decodes the records from `offset` on.
+fn load_job(
+    stored: &Arc<StoredRecords>,
     offset: u64,
-    membership: Weak<Membership>,
+    membership: &Arc<Membership>,
     partition: u32,
-}
+) -> impl Job + use<> {
+    let to_load = stored.clone();
+    let load = move || {
+        to_load.load(offset);
+    };
 
-impl Job for Load {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        self.stored.load(self.offset);
-        Step::Done
-    }
+    let loading = stored.clone();
+    let membership = Arc::downgrade(membership);
+    let wake_members = move || {
+        loading.end_load();
 
-    fn payload_size(&self) -> usize {
-        self.stored.payload_size()
-    }
-
-    #[cfg(feature = "testing")]
-    fn is_disk_read(&self) -> bool {
-        true
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        // The members must also try again if the executor has dropped the job.
-        self.stored.end_load();
-
-        if let Some(membership) = self.membership.upgrade() {
+        if let Some(membership) = membership.upgrade() {
             let effects = Effects {
                 wake: true,
                 ..Effects::default()
             };
-            membership.apply(self.partition, effects);
+            membership.apply(partition, effects);
         }
-    }
+    };
+
+    // The members must also try again if the executor has dropped the job.
+    OneShot::new(load)
+        .with_payload_size(stored.payload_size())
+        .disk_read()
+        .on_drop(wake_members)
 }

@@ -3,12 +3,11 @@
 use std::cell::Cell;
 use std::mem;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use crate::error::Error;
+use crate::executor::OneShot;
 use crate::executor::mode::Waits;
-use crate::executor::{Job, Step};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::wait::CancellationToken;
@@ -36,11 +35,14 @@ pub(super) async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -
 
     let errors = Arc::new(Mutex::new(Vec::new()));
     let done = CancellationToken::new();
-    let job = SaveOffsets {
-        groups,
-        errors: errors.clone(),
-        done: done.clone(),
-    };
+
+    // A job that the executor drops has saved nothing, so it must not cancel `done`.
+    let job_errors = errors.clone();
+    let job_done = done.clone();
+    let job = OneShot::new(move || {
+        save_each(groups, &job_errors);
+        job_done.cancel();
+    });
     if let Err(error) = waits.runtime.spawn("ringlog-offsets", job) {
         return vec![error];
     }
@@ -57,23 +59,16 @@ pub(super) async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -
     errors
 }
 
-struct SaveOffsets {
-    groups: Vec<Arc<GroupState>>,
-    errors: Arc<Mutex<Vec<Error>>>,
-    done: CancellationToken,
-}
+/// Saves the offsets of each group. Each failure is added to `errors` at once, because the close
+/// may stop waiting while a later store blocks.
+fn save_each(groups: Vec<Arc<GroupState>>, errors: &Mutex<Vec<Error>>) {
+    let was_saving = IS_SAVING.replace(true);
 
-impl Job for SaveOffsets {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        let was_saving = IS_SAVING.replace(true);
-        for group in self.groups.drain(..) {
-            if let Err(error) = group.save_offsets(|_, _| Ok(())) {
-                self.errors.lock().push(error);
-            }
+    for group in groups {
+        if let Err(error) = group.save_offsets(|_, _| Ok(())) {
+            errors.lock().push(error);
         }
-        IS_SAVING.set(was_saving);
-
-        self.done.cancel();
-        Step::Done
     }
+
+    IS_SAVING.set(was_saving);
 }

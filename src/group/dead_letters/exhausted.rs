@@ -6,7 +6,6 @@
 //! background job builds the dead letter, so that the task does not block.
 
 use std::sync::Arc;
-use std::task::Waker;
 
 use super::exhausted_queue::{Cause, ExhaustedQueue};
 use super::queue::SettledRedrive;
@@ -14,7 +13,7 @@ use crate::dead_letter::{AnyDeadLetter, Details, Undecodable};
 use crate::delivery::source::{Fetched, Redriven};
 use crate::delivery::window::Exhausted;
 use crate::error::Failure;
-use crate::executor::{Job, Step};
+use crate::executor::OneShot;
 use crate::group::current::{HandlerScope, RunningHandler};
 use crate::group::loading::{DiskAccess, READ_THREAD};
 use crate::group::membership::Worker;
@@ -22,7 +21,6 @@ use crate::group::state::{GroupState, PartitionView};
 use crate::position::Position;
 use crate::ring::Reader;
 use crate::trace;
-use crate::wait::CancellationToken;
 
 /// Where the dead letters of a delivery get their payloads.
 #[derive(Clone, Copy)]
@@ -93,14 +91,47 @@ impl GroupState {
             return;
         }
 
-        let job = StoreDeadLetters {
-            group: self.this.upgrade().expect("the caller has the group"),
-            partition: cause.partition,
-            finished: self.runtime().shutdown.begin_dead_letter_job(),
+        let group = self.this.upgrade().expect("the caller has the group");
+        let partition = cause.partition;
+        let finished = self.runtime().shutdown.begin_dead_letter_job();
+        let store_once = move || {
+            if !finished.is_cancelled() {
+                group.store_exhausted_queue(partition);
+                finished.cancel();
+            }
         };
 
-        // If there is no thread for the job, its destructor does the work.
+        let stored = view.source().on_disk();
+        let payload_size = stored.map_or(0, |stored| stored.payload_size());
+
+        // No other thread would finish these records. So if there is no thread for the job, or the
+        // executor drops it, its destructor does the work.
+        let job = OneShot::new(store_once.clone())
+            .with_payload_size(payload_size)
+            .disk_read()
+            .on_drop(store_once);
         let _ = self.runtime().spawn(READ_THREAD, job);
+    }
+
+    /// Reads the records of a partition's [`ExhaustedQueue`] from the disk, and stores their dead
+    /// letters, until that queue is empty.
+    fn store_exhausted_queue(&self, partition: u32) {
+        let queue = self.partition(partition).exhausted();
+        let may_read_disk = true;
+
+        loop {
+            let (record, cause) = queue.first();
+
+            let built = self.fetch_and_store(record, &cause, may_read_disk);
+            debug_assert!(built != Built::NeedsDisk);
+
+            if queue.finish_first() {
+                break;
+            }
+        }
+
+        // A close or a later stage may now have nothing left to wait for.
+        self.topic.wake_commit_waiters();
     }
 
     /// Builds and stores one dead letter, unless the record has been fenced meanwhile.
@@ -264,63 +295,6 @@ impl<'a> PartitionView<'a> {
             kind,
             error: error.into(),
             failed_at: self.log().read_clock().timestamp,
-        }
-    }
-}
-
-/// The job that reads exhausted records from the disk, and stores their dead letters.
-struct StoreDeadLetters {
-    group: Arc<GroupState>,
-    partition: u32,
-    finished: CancellationToken,
-}
-
-impl StoreDeadLetters {
-    fn run(&mut self) {
-        let group = &self.group;
-        let queue = group.partition(self.partition).exhausted();
-        let may_read_disk = true;
-
-        loop {
-            let (record, cause) = queue.first();
-
-            let built = group.fetch_and_store(record, &cause, may_read_disk);
-            debug_assert!(built != Built::NeedsDisk);
-
-            if queue.finish_first() {
-                break;
-            }
-        }
-
-        // A close or a later stage may now have nothing left to wait for.
-        group.topic.wake_commit_waiters();
-        self.finished.cancel();
-    }
-}
-
-impl Job for StoreDeadLetters {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        self.run();
-        Step::Done
-    }
-
-    fn payload_size(&self) -> usize {
-        let stored = self.group.partition(self.partition).source().on_disk();
-
-        stored.map_or(0, |stored| stored.payload_size())
-    }
-
-    #[cfg(feature = "testing")]
-    fn is_disk_read(&self) -> bool {
-        true
-    }
-}
-
-impl Drop for StoreDeadLetters {
-    fn drop(&mut self) {
-        // No other thread would finish the records of a job that the executor has dropped.
-        if !self.finished.is_cancelled() {
-            self.run();
         }
     }
 }
