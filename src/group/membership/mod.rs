@@ -9,7 +9,8 @@
 //! do not move are not interrupted.
 //!
 //! A worker that lets a lease expire or misses its [poll deadline](poll_deadline) is *stalled*.
-//! Other members take its partitions until it asks for records again.
+//! Other members take its partitions until it asks for records again. [`poll_checks`] finds the
+//! workers that have missed their deadlines.
 //!
 //! A remote group must also know whether any of its workers in this process still asks for records,
 //! in every order and even if there is only one. It [probes](Membership::probe) them for that.
@@ -20,6 +21,7 @@
 mod coordinator;
 mod member;
 mod plan;
+mod poll_checks;
 mod poll_deadline;
 mod polls;
 mod state;
