@@ -40,8 +40,9 @@ pub(crate) async fn offload<R: Send + 'static>(
         .on_drop(move || job_done.cancel());
     waits.runtime.spawn("ringlog-io", job)?;
 
-    // The deadline is ignored, as it is for a blocking caller, which cannot interrupt `call`.
-    let waits = waits.for_at_least(Duration::MAX);
+    // The deadline and the tokens are ignored, as they are for a blocking caller, which cannot
+    // interrupt `call`.
+    let waits = waits.for_at_least(Duration::MAX).without_tokens();
     waits.until_cancelled(&done).await;
 
     let result = result.lock().take();
