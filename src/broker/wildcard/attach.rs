@@ -136,7 +136,7 @@ impl Wildcard {
 
     /// Passes a new group to the callback, unless the group is no longer wanted.
     fn announce(&self, entry: &Entry, group: Arc<GroupState>) -> Result<(), Error> {
-        let is_obsolete = || !self.shared.is_running() || entry.state.is_deleted();
+        let is_obsolete = || !self.shared.is_running() || entry.state.is_sealed_without_close();
         if is_obsolete() {
             return Ok(());
         }
