@@ -61,7 +61,9 @@ pub(crate) struct DeadLetterStream {
     /// Held while the queue is being sent.
     sending: tokio::sync::Mutex<()>,
     /// The partitions share this, so that only one of them reads each dead letter.
-    pub(super) duplicates: tokio::sync::Mutex<Duplicates>,
+    pub(super) duplicates: Mutex<Duplicates>,
+    /// Held while dead letters are being read for `duplicates`.
+    pub(super) indexing: tokio::sync::Mutex<()>,
 }
 
 impl DeadLetterStream {
@@ -83,6 +85,7 @@ impl DeadLetterStream {
             epochs,
             sending: Default::default(),
             duplicates: Default::default(),
+            indexing: Default::default(),
         }
     }
 
@@ -266,7 +269,7 @@ impl DeadLetterStream {
         let mut deleted = 0;
         for &id in ids {
             if server.retry(|| self.find(id)).await?.is_some() {
-                self.remove(id.0).await?;
+                server.retry(|| self.remove(id)).await?;
                 deleted += 1;
             }
         }
@@ -274,23 +277,16 @@ impl DeadLetterStream {
     }
 
     /// Removes one dead letter, unless another process has already done so.
-    pub(super) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
-        let server = &self.streams.server;
-        let stream = &self.streams.dead_letters;
-
-        let remove = || async {
-            let Err(error) = stream.delete_message(sequence).await else {
-                return Ok(());
-            };
-
+    pub(super) async fn remove(&self, id: DeadLetterId) -> Result<(), StorageError> {
+        if let Err(error) = self.streams.dead_letters.delete_message(id.0).await {
             // Deleting also fails if the message is already gone.
-            match self.find(DeadLetterId(sequence)).await? {
-                Some(_) => Err(request_failed("remove a dead letter", &error)),
-                None => Ok(()),
+            if self.find(id).await?.is_some() {
+                return Err(request_failed("remove a dead letter", &error));
             }
-        };
+        }
 
-        server.retry(remove).await
+        self.duplicates.lock().forget(id);
+        Ok(())
     }
 }
 

@@ -14,10 +14,14 @@
 //!
 //! A claim that replaces a failed owner removes these requests, because a redriven record may have
 //! killed that owner.
+//!
+//! Steps 2 and 3 each have a task, so that neither waits for the other. A request whose step fails
+//! stays in the entry, and is tried again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::join;
 use tokio::time::timeout;
 
 use super::dead_letters::{DeadLetterStream, StoredRedrive};
@@ -30,7 +34,7 @@ use crate::group::{GroupState, PreparedRedrive};
 use crate::position::Position;
 use crate::stats::redrive::{RedriveRefusal, RedriveReport};
 
-/// The most requests that one task starts, and that it finishes. A task that fails starts again.
+/// The most requests that one task starts or finishes.
 const MAX_PER_TASK: usize = 128;
 
 /// What a caller knows about a dead letter before it has read the partition's entry.
@@ -88,12 +92,25 @@ pub(super) fn add_redrives(
     report
 }
 
-/// What the server has done for one task.
-struct TaskResult {
-    deleted: Vec<DeadLetterId>,
-    /// The dead letters that were read, with their records unless they cannot be redriven.
-    read: Vec<(DeadLetterId, Option<Found>)>,
+/// What a task has done. It stops at the first dead letter that fails.
+struct Outcome<T> {
+    done: Vec<T>,
+    failure: Option<(DeadLetterId, StorageError)>,
 }
+
+impl<T> Outcome<T> {
+    fn new() -> Self {
+        Self {
+            done: Vec::new(),
+            failure: None,
+        }
+    }
+}
+
+type Task<T> = AbortOnDrop<Result<Outcome<T>, StorageError>>;
+
+/// A dead letter that has been read, with its record unless it cannot be redriven.
+type Read = (DeadLetterId, Option<Found>);
 
 struct Found {
     prepared: PreparedRedrive,
@@ -112,7 +129,10 @@ pub(super) struct Redrives {
     settled: BTreeSet<DeadLetterId>,
     /// The requests that wait for step 4.
     finished: BTreeSet<DeadLetterId>,
-    task: Option<AbortOnDrop<Result<TaskResult, StorageError>>>,
+    /// How often each request has stopped a task. The next task takes those with the fewest first.
+    failures: BTreeMap<DeadLetterId, u64>,
+    reading: Option<Task<Read>>,
+    deleting: Option<Task<DeadLetterId>>,
 }
 
 impl Redrives {
@@ -132,7 +152,9 @@ impl Redrives {
             started: BTreeMap::new(),
             settled: BTreeSet::new(),
             finished: BTreeSet::new(),
-            task: None,
+            failures: BTreeMap::new(),
+            reading: None,
+            deleting: None,
         }
     }
 
@@ -159,23 +181,19 @@ impl Redrives {
         let requests = Vec::from_iter(requests.iter().filter_map(Request::as_redrive));
         let requested = BTreeSet::from_iter(requests.iter().map(|&(id, _)| id));
         self.finished.retain(|id| requested.contains(id));
+        self.failures.retain(|id, _| requested.contains(id));
 
-        if self.task.is_none() {
-            self.spawn_task(&requests, outputs);
+        if self.reading.is_none() {
+            self.reading = self.spawn_read(requests);
         }
-        let Some(AbortOnDrop(task)) = &mut self.task else {
-            return Ok(());
-        };
-        let Ok(joined) = timeout(POLL_INTERVAL, task).await else {
-            return Ok(());
-        };
-        self.task = None;
+        if self.deleting.is_none() {
+            self.deleting = self.spawn_delete(outputs);
+        }
 
-        // The task is cancelled only if the runtime shuts down.
-        if let Ok(result) = joined {
-            self.apply(result?);
-        }
-        Ok(())
+        let (read, deleted) = join(wait_for(&mut self.reading), wait_for(&mut self.deleting)).await;
+        let started = read.and_then(|outcome| self.start(outcome));
+        let finished = deleted.and_then(|outcome| self.finish(outcome));
+        started.and(finished)
     }
 
     /// Takes step 4 in the next value of the entry.
@@ -200,52 +218,67 @@ impl Redrives {
         }
     }
 
-    fn spawn_task<F>(&mut self, requests: &[(DeadLetterId, u64)], outputs: impl FnOnce() -> F)
+    /// Spawns the task for step 2, if any of `requests` is ready for it.
+    fn spawn_read(&self, mut requests: Vec<(DeadLetterId, u64)>) -> Option<Task<Read>> {
+        requests.retain(|&(id, offset)| {
+            let is_new = !self.started.contains_key(&id) && !self.finished.contains(&id);
+            is_new && self.group.partition(self.partition).can_redrive(offset)
+        });
+        if requests.is_empty() {
+            return None;
+        }
+
+        requests.sort_by_key(|(id, _)| self.failures.get(id));
+        requests.truncate(MAX_PER_TASK);
+
+        let dead_letters = self.dead_letters.clone();
+        let partition = self.partition;
+        let task = tokio::spawn(async move { read(&dead_letters, partition, requests).await });
+        Some(AbortOnDrop(task))
+    }
+
+    /// Spawns the task for step 3, if any request is ready for it.
+    fn spawn_delete<F>(&self, outputs: impl FnOnce() -> F) -> Option<Task<DeadLetterId>>
     where
         F: Future<Output = Result<bool, StorageError>> + Send + 'static,
     {
-        let can_start = |&&(id, offset): &&(DeadLetterId, u64)| {
-            let is_new = !self.started.contains_key(&id) && !self.finished.contains(&id);
-            is_new && self.group.partition(self.partition).can_redrive(offset)
-        };
-        let new = requests.iter().filter(can_start).take(MAX_PER_TASK);
-        let new = Vec::from_iter(new.copied());
-        let settled = Vec::from_iter(self.settled.iter().copied().take(MAX_PER_TASK));
-        if new.is_empty() && settled.is_empty() {
-            return;
+        if self.settled.is_empty() {
+            return None;
         }
 
-        let duplicates = settled.iter().filter_map(|id| self.started.get(id));
-        let obsolete = Vec::from_iter(duplicates.flatten().chain(&settled).copied());
+        let mut ids = Vec::from_iter(self.settled.iter().copied());
+        ids.sort_by_key(|id| self.failures.get(id));
+        ids.truncate(MAX_PER_TASK);
+
+        let with_duplicates = |id| (id, self.started.get(&id).cloned().unwrap_or_default());
+        let settled = Vec::from_iter(ids.into_iter().map(with_duplicates));
 
         // The records are settled already, so this wait covers their outputs.
-        let outputs = (!settled.is_empty()).then(outputs);
+        let outputs = outputs();
         let dead_letters = self.dead_letters.clone();
-        let partition = self.partition;
 
-        self.task = Some(AbortOnDrop(tokio::spawn(async move {
-            let mut deleted = Vec::new();
-            if let Some(outputs) = outputs {
-                dead_letters.flush().await?;
-                if outputs.await? {
-                    delete(&dead_letters, obsolete).await?;
-                    deleted = settled;
-                }
+        Some(AbortOnDrop(tokio::spawn(async move {
+            let mut outcome = Outcome::new();
+
+            dead_letters.flush().await?;
+            if !outputs.await? {
+                return Ok(outcome);
             }
 
-            let read = read(&dead_letters, partition, new).await?;
-            Ok(TaskResult { deleted, read })
-        })));
+            for (id, duplicates) in settled {
+                if let Err(error) = delete(&dead_letters, id, duplicates).await {
+                    outcome.failure = Some((id, error));
+                    break;
+                }
+                outcome.done.push(id);
+            }
+            Ok(outcome)
+        })))
     }
 
-    fn apply(&mut self, result: TaskResult) {
-        for id in result.deleted {
-            self.started.remove(&id);
-            self.settled.remove(&id);
-            self.finished.insert(id);
-        }
-
-        for (id, found) in result.read {
+    /// Gives the records of the dead letters that have been read to the local group.
+    fn start(&mut self, read: Outcome<Read>) -> Result<(), StorageError> {
+        for (id, found) in read.done {
             let Some(found) = found else {
                 self.finished.insert(id);
                 continue;
@@ -256,15 +289,60 @@ impl Redrives {
                 self.started.insert(id, found.duplicates);
             }
         }
+
+        self.count_failure(read.failure)
+    }
+
+    /// Makes the requests whose dead letters have been deleted ready for step 4.
+    fn finish(&mut self, deleted: Outcome<DeadLetterId>) -> Result<(), StorageError> {
+        for id in deleted.done {
+            self.started.remove(&id);
+            self.settled.remove(&id);
+            self.finished.insert(id);
+        }
+
+        self.count_failure(deleted.failure)
+    }
+
+    /// Moves the request that has stopped a task behind the others, and returns its error.
+    fn count_failure(
+        &mut self,
+        failure: Option<(DeadLetterId, StorageError)>,
+    ) -> Result<(), StorageError> {
+        let Some((id, error)) = failure else {
+            return Ok(());
+        };
+
+        *self.failures.entry(id).or_default() += 1;
+        Err(error)
     }
 }
 
-async fn delete(stream: &DeadLetterStream, ids: Vec<DeadLetterId>) -> Result<(), StorageError> {
-    for id in ids {
-        stream.remove(id.0).await?;
-        stream.duplicates.lock().await.forget(id);
+/// Waits for a task for a limited time, and removes it if it ends. Until then the outcome is empty.
+async fn wait_for<T>(task: &mut Option<Task<T>>) -> Result<Outcome<T>, StorageError> {
+    let Some(AbortOnDrop(handle)) = task else {
+        return Ok(Outcome::new());
+    };
+    let Ok(joined) = timeout(POLL_INTERVAL, handle).await else {
+        return Ok(Outcome::new());
+    };
+    *task = None;
+
+    // The task is cancelled only if the runtime shuts down.
+    joined.unwrap_or_else(|_| Ok(Outcome::new()))
+}
+
+/// Deletes the duplicates of a dead letter, and then the dead letter itself.
+async fn delete(
+    stream: &DeadLetterStream,
+    id: DeadLetterId,
+    duplicates: Vec<DeadLetterId>,
+) -> Result<(), StorageError> {
+    for duplicate in duplicates {
+        stream.remove(duplicate).await?;
     }
-    Ok(())
+
+    stream.remove(id).await
 }
 
 /// Reads the dead letters of some requests, each of which has an id and an offset.
@@ -272,43 +350,42 @@ async fn read(
     stream: &DeadLetterStream,
     partition: u32,
     requests: Vec<(DeadLetterId, u64)>,
-) -> Result<Vec<(DeadLetterId, Option<Found>)>, StorageError> {
-    if !requests.is_empty() {
-        index_new_dead_letters(stream).await?;
-    }
+) -> Result<Outcome<Read>, StorageError> {
+    index_new_dead_letters(stream).await?;
 
-    let mut read = Vec::new();
+    let mut outcome = Outcome::new();
     for (id, offset) in requests {
         // Any NATS client can write a request.
         let stored = stream.prepare_redrive(id).await?.ok();
         let stored =
             stored.filter(|stored| stored.record.position == Position { partition, offset });
 
-        let known = stream.duplicates.lock().await;
+        let known = stream.duplicates.lock();
         let found = stored.map(|stored| Found {
             duplicates: known.of(id, stored.record),
             prepared: stored.prepared,
         });
-        read.push((id, found));
+        outcome.done.push((id, found));
     }
-    Ok(read)
+    Ok(outcome)
 }
 
 /// A call that fails or is cancelled keeps what it has read.
 async fn index_new_dead_letters(stream: &DeadLetterStream) -> Result<(), StorageError> {
-    let mut known = stream.duplicates.lock().await;
+    let _indexing = stream.indexing.lock().await;
 
     // Otherwise the index would grow for as long as the process runs.
     if let Some(oldest) = stream.page(None, 1).await?.first().and_then(|it| it.id) {
-        known.forget_before(oldest);
+        stream.duplicates.lock().forget_before(oldest);
     }
 
     // The end is fixed, so that members which keep failing cannot prolong the call.
     let end = stream.last_sequence().await?;
 
-    while known.last().is_none_or(|last| last.0 < end) {
-        let page = stream.page(known.last(), MAX_PER_TASK).await?;
-        known.add(&page);
+    let last = || stream.duplicates.lock().last();
+    while last().is_none_or(|last| last.0 < end) {
+        let page = stream.page(last(), MAX_PER_TASK).await?;
+        stream.duplicates.lock().add(&page);
 
         if page.len() < MAX_PER_TASK {
             break;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
 use ringlog::error::StorageErrorKind::Unreachable;
-use ringlog::jetstream::RemoteTopic;
+use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::time::Timestamp;
 use ringlog::{
     Broker, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
@@ -29,9 +29,13 @@ struct Process {
 
 impl Process {
     async fn start() -> TestResult<Self> {
+        Self::with_config(short_timeouts("a")).await
+    }
+
+    async fn with_config(config: JetStreamConfig) -> TestResult<Self> {
         let server = Server::start();
         let proxy = Proxy::start(&server.url());
-        let broker = connect(&proxy.url(), short_timeouts("a")).await?;
+        let broker = connect(&proxy.url(), config).await?;
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..4).await?;
 
@@ -211,6 +215,123 @@ fn entry_that_the_server_cannot_read_does_not_count_as_deleted() {
 
         let result = group.seek_async(0, StartAt::Earliest).await;
         assert_eq!(storage_kind(result), Unreachable);
+        Ok(())
+    });
+}
+
+/// A process that can own the partition of the group `g`, and an operator who has no proxy.
+struct Redriving {
+    group: Group<Event>,
+    operator: Group<Event>,
+    _operator_broker: Broker,
+    process: Process,
+}
+
+impl Redriving {
+    /// Gives each of the first three events a dead letter.
+    async fn start() -> TestResult<Self> {
+        let process = Process::with_config(settings("a")).await?;
+
+        // The proxy tells dead letters from records by their sequence numbers, so those must differ.
+        for _ in 0..20 {
+            let context = &process.admin.context;
+            let published = context.publish("ringlog.t.dead.other", "".into());
+            published.await?.await?;
+        }
+        process.fail_events("g", || Failure::reject("no")).await?;
+
+        let broker = connect(&process.server.url(), settings("operator")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+
+        Ok(Self {
+            group: process.group().await?,
+            operator: topic.group_async("g", hourly()).await?,
+            _operator_broker: broker,
+            process,
+        })
+    }
+
+    async fn ids(&self) -> TestResult<Vec<DeadLetterId>> {
+        dead_letter_ids(&self.operator, None).await
+    }
+
+    /// Makes the process's requests to read or delete one dead letter fail, by sending them past
+    /// the end of the stream.
+    fn damage(&self, id: DeadLetterId) {
+        let proxy = &self.process.proxy;
+
+        proxy.replace(format!(r#""seq":{id}"#), r#""seq":99"#.into());
+    }
+
+    async fn redrive(&self, ids: &[DeadLetterId]) -> TestResult {
+        let report = self.operator.redrive_async(ids.to_vec()).await?;
+
+        assert_eq!(report.accepted, ids.len());
+        Ok(())
+    }
+
+    async fn wait_for_requests(&self, count: usize) {
+        wait_until("the other requests have left the entry", async || {
+            let entry = self.process.admin.entry("g.0").await.unwrap();
+            entry["requests"].as_array().map_or(0, Vec::len) == count
+        })
+        .await;
+    }
+
+    async fn wait_for_error(&self) {
+        wait_until("the failure is reported", async || {
+            let errors = self.process.broker.storage_errors();
+            errors.iter().any(|e| e.to_string().contains("cannot read"))
+        })
+        .await;
+    }
+}
+
+#[test]
+fn failed_read_of_one_redrive_does_not_delay_the_end_of_another_or_a_handover() {
+    run(async {
+        let test = Redriving::start().await?;
+        let ids = test.ids().await?;
+        let mut consumer = test.group.consumer("m")?;
+        test.redrive(&[ids[0]]).await?;
+        let (_, receipt) = receive(&mut consumer).await?;
+
+        test.damage(ids[1]);
+        test.redrive(&[ids[1]]).await?;
+        test.wait_for_error().await;
+
+        receipt.ack()?;
+        test.wait_for_requests(1).await;
+        assert_eq!(test.ids().await?, ids[1..]);
+
+        // The session timeout, which also ends a handover, is longer than this wait.
+        drop(consumer);
+        assert_eq!(consume(&mut test.operator.consumer("m")?, 1).await?, [1]);
+        Ok(())
+    });
+}
+
+#[test]
+fn failed_deletion_does_not_hold_up_other_redrives() {
+    run(async {
+        let test = Redriving::start().await?;
+        let ids = test.ids().await?;
+        let mut consumer = test.group.consumer("m")?;
+        test.redrive(&[ids[0]]).await?;
+        let (_, receipt) = receive(&mut consumer).await?;
+
+        test.damage(ids[0]);
+        receipt.ack()?;
+        test.wait_for_error().await;
+
+        test.redrive(&ids[1..]).await?;
+        assert_eq!(consume(&mut consumer, 2).await?, [1, 2]);
+        test.wait_for_requests(1).await;
+        assert_eq!(test.ids().await?, [ids[0]]);
+
+        test.process.proxy.restore();
+        test.wait_for_requests(0).await;
+        assert_eq!(test.ids().await?, []);
         Ok(())
     });
 }
