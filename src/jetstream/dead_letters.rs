@@ -48,6 +48,14 @@ pub(super) struct StoredRedrive {
     pub(super) epoch: String,
 }
 
+/// What the server has answered to a request for a dead letter.
+pub(super) enum Answer {
+    Found(StoredMessage),
+    Absent,
+    /// The server has sent nothing, but the stream's state does not agree (invariant 9).
+    Unreadable,
+}
+
 pub(crate) struct DeadLetterStream {
     group: Arc<GroupState>,
     streams: Arc<Streams>,
@@ -61,9 +69,9 @@ pub(crate) struct DeadLetterStream {
     /// Held while the queue is being sent.
     sending: tokio::sync::Mutex<()>,
     /// The partitions share this, so that only one of them reads each dead letter.
-    pub(super) duplicates: Mutex<Duplicates>,
+    duplicates: Mutex<Duplicates>,
     /// Held while dead letters are being read for `duplicates`.
-    pub(super) indexing: tokio::sync::Mutex<()>,
+    indexing: tokio::sync::Mutex<()>,
 }
 
 impl DeadLetterStream {
@@ -188,7 +196,7 @@ impl DeadLetterStream {
     }
 
     /// Returns a number that is not below the id of any dead letter on the server.
-    pub(super) async fn last_sequence(&self) -> Result<u64, StorageError> {
+    async fn last_sequence(&self) -> Result<u64, StorageError> {
         let server = &self.streams.server;
         let stream = &self.streams.dead_letters;
 
@@ -200,16 +208,35 @@ impl DeadLetterStream {
 
     /// Returns the group's first message from a sequence number on.
     async fn first_from(&self, sequence: u64) -> Result<Option<StoredMessage>, StorageError> {
+        self.require_readable(self.search(sequence).await?)
+    }
+
+    /// Asks for the group's first message from a sequence number on.
+    async fn search(&self, sequence: u64) -> Result<Answer, StorageError> {
         // The first time, a message may have been stored or deleted between the requests.
         for _ in 0..2 {
-            let message = self.reader.first_from(sequence).await?;
-
-            if message.is_some() || self.has_none_from(sequence).await? {
-                return Ok(message);
+            if let Some(message) = self.reader.first_from(sequence).await? {
+                return Ok(Answer::Found(message));
+            }
+            if self.has_none_from(sequence).await? {
+                return Ok(Answer::Absent);
             }
         }
 
-        Err(unreadable(&self.streams.dead_letters))
+        Ok(Answer::Unreadable)
+    }
+
+    fn require_readable(&self, answer: Answer) -> Result<Option<StoredMessage>, StorageError> {
+        match answer {
+            Answer::Found(message) => Ok(Some(message)),
+            Answer::Absent => Ok(None),
+            Answer::Unreadable => Err(self.unreadable()),
+        }
+    }
+
+    /// Returns the error for [`Answer::Unreadable`].
+    pub(super) fn unreadable(&self) -> StorageError {
+        unreadable(&self.streams.dead_letters)
     }
 
     /// Returns `true` if all of the group's messages are known to be before a sequence number
@@ -233,9 +260,17 @@ impl DeadLetterStream {
 
     /// Returns the message with an id, unless it is gone or belongs to another group.
     async fn find(&self, id: DeadLetterId) -> Result<Option<StoredMessage>, StorageError> {
-        let message = self.first_from(id.0).await?;
+        self.require_readable(self.look_up(id).await?)
+    }
 
-        Ok(message.filter(|message| message.sequence == id.0))
+    /// Asks for the group's message with an id.
+    pub(super) async fn look_up(&self, id: DeadLetterId) -> Result<Answer, StorageError> {
+        Ok(match self.search(id.0).await? {
+            Answer::Found(message) if message.sequence != id.0 => Answer::Absent,
+            // The message that the server cannot read may be a later one.
+            Answer::Unreadable if self.reader.is_deleted(id.0).await? => Answer::Absent,
+            answer => answer,
+        })
     }
 
     /// Reads a dead letter, and makes the record for its redrive.
@@ -247,6 +282,14 @@ impl DeadLetterStream {
             return Ok(Err(RedriveRefusal::NotFound));
         };
 
+        Ok(self.to_redrive(message))
+    }
+
+    /// Makes the record for the redrive of a dead letter.
+    pub(super) fn to_redrive(
+        &self,
+        message: StoredMessage,
+    ) -> Result<StoredRedrive, RedriveRefusal> {
         let message_id = message.headers.get(DEDUPLICATION_ID);
         let epoch = message_id.and_then(|id| id.split_once('-'));
         let epoch = epoch.map_or("", |(epoch, _)| epoch).to_owned();
@@ -254,12 +297,74 @@ impl DeadLetterStream {
         let dead_letter = self.decode(message);
         let record = FailedRecord::of(&dead_letter);
 
-        let prepared = prepare(&self.group, Some(&*self.codec), dead_letter);
-        Ok(prepared.map(|prepared| StoredRedrive {
-            prepared,
+        Ok(StoredRedrive {
+            prepared: prepare(&self.group, Some(&*self.codec), dead_letter)?,
             record,
             epoch,
-        }))
+        })
+    }
+
+    /// Returns the indexed dead letters of a record other than `id`.
+    pub(super) fn duplicates_of(
+        &self,
+        id: DeadLetterId,
+        record: FailedRecord,
+    ) -> Vec<DeadLetterId> {
+        self.duplicates.lock().of(id, record)
+    }
+
+    /// Adds the new dead letters to the [index](super::duplicates). A call that fails or is
+    /// cancelled keeps what it has read.
+    pub(super) async fn index_new_dead_letters(&self) -> Result<(), StorageError> {
+        let _indexing = self.indexing.lock().await;
+        self.flush().await?;
+
+        // Otherwise the index would grow for as long as the process runs.
+        if let Answer::Found(oldest) = self.search(1).await? {
+            let oldest = DeadLetterId(oldest.sequence);
+            self.duplicates.lock().forget_before(oldest);
+        }
+
+        // The end is fixed, so that members which keep failing cannot prolong the call.
+        let end = self.last_sequence().await?;
+
+        loop {
+            let next = self.duplicates.lock().next_sequence();
+            if next > end {
+                return Ok(());
+            }
+
+            let message = match self.search(next).await? {
+                Answer::Found(message) => Some(message),
+                Answer::Absent => return Ok(()),
+                Answer::Unreadable => self.search_past_damage(next, end).await?,
+            };
+
+            match message.map(|message| self.decode(message)) {
+                Some(dead_letter) => self.duplicates.lock().add(&dead_letter),
+                None => self.duplicates.lock().skip_through(end),
+            }
+        }
+    }
+
+    /// Looks for a readable message after a sequence number from which a search has failed.
+    ///
+    /// A damaged file can hold very many messages, so each attempt doubles the distance. That can
+    /// also pass over readable ones.
+    async fn search_past_damage(
+        &self,
+        failed: u64,
+        end: u64,
+    ) -> Result<Option<StoredMessage>, StorageError> {
+        let mut distance = 1;
+
+        while distance <= end - failed {
+            if let Some(message) = self.reader.first_from(failed + distance).await? {
+                return Ok(Some(message));
+            }
+            distance = distance.saturating_mul(2);
+        }
+        Ok(None)
     }
 
     /// Removes the dead letters with these ids, and returns how many the group had.

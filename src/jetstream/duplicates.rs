@@ -4,6 +4,9 @@
 //! redrive. The index can thus have ids that are already deleted. Ids are never reused, so deleting
 //! one of those again changes nothing.
 //!
+//! The index leaves out the dead letters that the server cannot read, so that they hold up no redrive.
+//! The ack of their record then does not delete them.
+//!
 //! Any NATS client can write to the subject, and a message without headers is read as a dead letter of
 //! the first record. Every remote record has a timestamp, so a dead letter without one has no duplicates.
 
@@ -13,29 +16,33 @@ use crate::group::dead_letter_index::{DeadLetterIndex, FailedRecord};
 #[derive(Default)]
 pub(super) struct Duplicates {
     index: DeadLetterIndex,
-    last: Option<DeadLetterId>,
+    /// The last sequence number that has been added or skipped, or zero.
+    last: u64,
 }
 
 impl Duplicates {
-    /// Returns the last dead letter that has been added.
-    pub(super) fn last(&self) -> Option<DeadLetterId> {
-        self.last
+    /// Returns the sequence number from which dead letters have yet to be read.
+    pub(super) fn next_sequence(&self) -> u64 {
+        self.last.saturating_add(1)
     }
 
-    /// Adds the dead letters that follow the [last](Self::last) one.
-    pub(super) fn add(&mut self, page: &[AnyDeadLetter]) {
-        for dead_letter in page {
-            let id = dead_letter.id.expect("a listed dead letter has an id");
+    /// Adds the next dead letter.
+    pub(super) fn add(&mut self, dead_letter: &AnyDeadLetter) {
+        let id = dead_letter.id.expect("a stored dead letter has an id");
 
-            self.insert(id, FailedRecord::of(dead_letter));
-        }
+        self.insert(id, FailedRecord::of(dead_letter));
+    }
+
+    /// Leaves out the remaining dead letters up to and including a sequence number.
+    pub(super) fn skip_through(&mut self, sequence: u64) {
+        self.last = sequence;
     }
 
     fn insert(&mut self, id: DeadLetterId, record: FailedRecord) {
         if record.timestamp.is_some() {
             self.index.insert(id.0, record);
         }
-        self.last = Some(id);
+        self.last = id.0;
     }
 
     /// Returns the dead letters of a record other than `id`.

@@ -16,7 +16,8 @@
 //! killed that owner.
 //!
 //! Steps 2 and 3 each have a task, so that neither waits for the other. A request whose step fails
-//! stays in the entry, and is tried again.
+//! stays in the entry, and is tried again. The others pass it if the failure concerns only its own
+//! dead letter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use tokio::time::timeout;
 
-use super::dead_letters::{DeadLetterStream, StoredRedrive};
+use super::dead_letters::{Answer, DeadLetterStream, StoredRedrive};
 use super::requests::Request;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL};
 use crate::dead_letter::DeadLetterId;
@@ -339,7 +340,14 @@ async fn delete(
     duplicates: Vec<DeadLetterId>,
 ) -> Result<(), StorageError> {
     for duplicate in duplicates {
-        stream.remove(duplicate).await?;
+        let Err(error) = stream.remove(duplicate).await else {
+            continue;
+        };
+
+        // The server cannot delete a damaged message, so such a duplicate stays.
+        if !matches!(stream.look_up(duplicate).await?, Answer::Unreadable) {
+            return Err(error);
+        }
     }
 
     stream.remove(id).await
@@ -351,45 +359,38 @@ async fn read(
     partition: u32,
     requests: Vec<(DeadLetterId, u64)>,
 ) -> Result<Outcome<Read>, StorageError> {
-    index_new_dead_letters(stream).await?;
+    let mut read = Vec::new();
+    let mut failure = None;
 
-    let mut outcome = Outcome::new();
     for (id, offset) in requests {
-        // Any NATS client can write a request.
-        let stored = stream.prepare_redrive(id).await?.ok();
-        let stored =
-            stored.filter(|stored| stored.record.position == Position { partition, offset });
+        // Any other error fails the whole task, so that an outage does not change the order.
+        let stored = match stream.look_up(id).await? {
+            Answer::Found(message) => stream.to_redrive(message).ok(),
+            Answer::Absent => None,
+            Answer::Unreadable => {
+                failure = Some((id, stream.unreadable()));
+                break;
+            }
+        };
 
-        let known = stream.duplicates.lock();
+        // Any NATS client can write a request.
+        let position = Position { partition, offset };
+        let stored = stored.filter(|stored| stored.record.position == position);
+        read.push((id, stored));
+    }
+
+    // The index leaves out what is unreadable, so it must not be built while everything is.
+    if read.iter().any(|(_, stored)| stored.is_some()) {
+        stream.index_new_dead_letters().await?;
+    }
+
+    let mut done = Vec::new();
+    for (id, stored) in read {
         let found = stored.map(|stored| Found {
-            duplicates: known.of(id, stored.record),
+            duplicates: stream.duplicates_of(id, stored.record),
             prepared: stored.prepared,
         });
-        outcome.done.push((id, found));
+        done.push((id, found));
     }
-    Ok(outcome)
-}
-
-/// A call that fails or is cancelled keeps what it has read.
-async fn index_new_dead_letters(stream: &DeadLetterStream) -> Result<(), StorageError> {
-    let _indexing = stream.indexing.lock().await;
-
-    // Otherwise the index would grow for as long as the process runs.
-    if let Some(oldest) = stream.page(None, 1).await?.first().and_then(|it| it.id) {
-        stream.duplicates.lock().forget_before(oldest);
-    }
-
-    // The end is fixed, so that members which keep failing cannot prolong the call.
-    let end = stream.last_sequence().await?;
-
-    let last = || stream.duplicates.lock().last();
-    while last().is_none_or(|last| last.0 < end) {
-        let page = stream.page(last(), MAX_PER_TASK).await?;
-        stream.duplicates.lock().add(&page);
-
-        if page.len() < MAX_PER_TASK {
-            break;
-        }
-    }
-    Ok(())
+    Ok(Outcome { done, failure })
 }

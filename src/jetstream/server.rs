@@ -316,6 +316,20 @@ impl Server {
         Ok(counts.get(subject).map_or(0, |&count| count as u64))
     }
 
+    /// Returns the sequence numbers within a stream's bounds whose messages have been deleted.
+    pub(super) async fn deleted_sequences(
+        &self,
+        stream: &Stream,
+    ) -> Result<Vec<u64>, StorageError> {
+        let name = &stream.cached_info().config.name;
+        let failed = |error| request_failed(format_args!("query the stream `{name}`"), &error);
+
+        let query = stream.info_builder().with_deleted(true);
+        let info = query.fetch().await.map_err(failed)?.info;
+        check_leader(&info)?;
+        Ok(info.state.deleted.unwrap_or_default())
+    }
+
     /// Returns what the leader of a stream knows about it.
     pub(super) async fn stream_info(&self, stream: &Stream) -> Result<Info, StorageError> {
         let name = &stream.cached_info().config.name;

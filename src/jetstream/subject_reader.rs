@@ -25,6 +25,9 @@ use crate::error::{StorageError, StorageErrorKind};
 /// The most messages that one consumer lists.
 const MAX_LISTED: usize = 256;
 
+/// The most bytes that a sequence number takes in a JSON list.
+const MAX_SEQUENCE_LEN: u64 = 21;
+
 /// In a message that a consumer delivers without its body, the length of that body.
 const BODY_LEN: &str = "Nats-Msg-Size";
 
@@ -112,6 +115,25 @@ impl SubjectReader {
 
         let last = self.request(Lookup::Last(&self.subject)).await?;
         Ok(last.map(|message| message.sequence))
+    }
+
+    /// Returns `true` if the stream's state shows that a message has been deleted. The reply can be
+    /// long, because it lists all deletions.
+    pub(super) async fn is_deleted(&self, sequence: u64) -> Result<bool, StorageError> {
+        let state = self.server.stream_info(&self.stream).await?.state;
+        if sequence < state.first_sequence {
+            return Ok(true);
+        }
+
+        // The other half is for the reply's other fields.
+        let max_count = self.server.client.max_payload() as u64 / 2 / MAX_SEQUENCE_LEN;
+        let count = state.deleted_count.unwrap_or(0);
+        if count == 0 || (count > max_count && self.may_be_behind_link()) {
+            return Ok(false);
+        }
+
+        let deleted = self.server.deleted_sequences(&self.stream).await?;
+        Ok(deleted.contains(&sequence))
     }
 
     /// Counts the messages before a sequence number. A failed read makes the count too low.

@@ -251,6 +251,14 @@ impl Redriving {
         })
     }
 
+    /// Gives each of those events a second dead letter.
+    async fn add_duplicates(&self) -> TestResult {
+        self.operator.seek_async(0, StartAt::Earliest).await?;
+        let reject = || Failure::reject("again");
+
+        self.process.fail_events("g", reject).await
+    }
+
     async fn ids(&self) -> TestResult<Vec<DeadLetterId>> {
         dead_letter_ids(&self.operator, None).await
     }
@@ -332,6 +340,83 @@ fn failed_deletion_does_not_hold_up_other_redrives() {
         test.process.proxy.restore();
         test.wait_for_requests(0).await;
         assert_eq!(test.ids().await?, []);
+        Ok(())
+    });
+}
+
+#[test]
+fn redrive_finds_the_duplicates_behind_an_unreadable_dead_letter() {
+    // One is between the two dead letters of the first event, and the other is the newest.
+    for damaged in [1, 5] {
+        run(async {
+            let test = Redriving::start().await?;
+            test.add_duplicates().await?;
+            let ids = test.ids().await?;
+
+            test.damage(ids[damaged]);
+            test.redrive(&[ids[0]]).await?;
+            let mut consumer = test.group.consumer("m")?;
+            assert_eq!(consume(&mut consumer, 1).await?, [0]);
+            test.wait_for_requests(0).await;
+
+            assert_eq!(test.ids().await?, [ids[1], ids[2], ids[4], ids[5]]);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn redrive_of_an_unreadable_dead_letter_waits_and_lets_the_others_pass() {
+    run(async {
+        let test = Redriving::start().await?;
+        let ids = test.ids().await?;
+        test.redrive(&ids).await?;
+
+        test.damage(ids[1]);
+        let mut consumer = test.group.consumer("m")?;
+        assert_eq!(consume(&mut consumer, 2).await?, [0, 2]);
+        test.wait_for_requests(1).await;
+        test.wait_for_error().await;
+
+        test.process.proxy.restore();
+        assert_eq!(consume(&mut consumer, 1).await?, [1]);
+        test.wait_for_requests(0).await;
+        assert_eq!(test.ids().await?, []);
+        Ok(())
+    });
+}
+
+#[test]
+fn ack_of_a_redriven_record_leaves_a_duplicate_that_has_become_unreadable() {
+    run(async {
+        let test = Redriving::start().await?;
+        test.add_duplicates().await?;
+        let ids = test.ids().await?;
+        let mut consumer = test.group.consumer("m")?;
+        test.redrive(&[ids[0]]).await?;
+        let (_, receipt) = receive(&mut consumer).await?;
+
+        test.damage(ids[3]);
+        receipt.ack()?;
+        test.wait_for_requests(0).await;
+        assert_eq!(test.ids().await?, ids[1..]);
+        Ok(())
+    });
+}
+
+#[test]
+fn redrive_of_a_deleted_dead_letter_ends_although_the_next_one_is_unreadable() {
+    run(async {
+        let test = Redriving::start().await?;
+        let ids = test.ids().await?;
+        test.redrive(&[ids[1]]).await?;
+        test.operator.delete_dead_letters_async([ids[1]]).await?;
+
+        // A search from a deleted dead letter on fails if the server cannot read the next one.
+        test.damage(ids[1]);
+        let _consumer = test.group.consumer("m")?;
+        test.wait_for_requests(0).await;
+        assert_eq!(test.ids().await?, [ids[0], ids[2]]);
         Ok(())
     });
 }
