@@ -50,7 +50,8 @@
 //! or a process that can decode it takes over.
 //! Records that the server's retention has removed are reported as a [gap](crate::Record::gap).
 
-// `handles` has the public handle. The other modules do not know the payload type.
+// `broker` has the methods of `Broker`, and `handles` has the public handle. The other modules do not
+// know the payload type.
 //
 // Each process has an ordinary group for a remote one. Its logs have
 // no records of their own: members read decoded copies from the `buffer`, as a group that is
@@ -91,6 +92,7 @@
 
 mod admission;
 mod backend;
+mod broker;
 mod buffer;
 #[cfg(feature = "admin")]
 mod catalog;
