@@ -7,6 +7,7 @@ use serde::Deserialize;
 use tokio::time::timeout;
 
 use super::server::Server;
+use crate::broker::wildcard::pattern::matches_pattern;
 
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 
@@ -37,26 +38,12 @@ impl PublishPermissions {
     }
 
     pub(super) fn allows(&self, subject: &str) -> bool {
-        let includes = |patterns: &[String]| patterns.iter().any(|p| matches(p, subject));
+        let includes = |patterns: &[String]| patterns.iter().any(|p| matches_pattern(p, subject));
 
         let is_allowed = self.allow.as_deref().is_none_or(includes);
         let is_denied = self.deny.as_deref().is_some_and(includes);
         is_allowed && !is_denied
     }
-}
-
-/// In a pattern, `*` stands for one token, and `>` for all remaining ones.
-fn matches(pattern: &str, subject: &str) -> bool {
-    let mut tokens = subject.split('.');
-
-    for expected in pattern.split('.') {
-        match tokens.next() {
-            Some(_) if expected == ">" => return true,
-            Some(token) if expected == "*" || expected == token => {}
-            _ => return false,
-        }
-    }
-    tokens.next().is_none()
 }
 
 #[cfg(test)]

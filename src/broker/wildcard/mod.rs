@@ -13,7 +13,7 @@
 //! runs the callbacks before it adds the topic, so a close that finds the topic finds its members.
 
 mod attach;
-mod pattern;
+pub(crate) mod pattern;
 mod state;
 mod subscribe;
 mod subscription;

@@ -32,16 +32,7 @@ impl Pattern {
 
     /// Returns `true` if the pattern matches a name, in which `*` and `>` are ordinary tokens.
     pub(super) fn matches(&self, name: &str) -> bool {
-        let mut own = self.0.split('.');
-        let mut name = name.split('.');
-
-        loop {
-            match (own.next(), name.next()) {
-                (None, None) | (Some(">"), Some(_)) => return true,
-                (Some(own), Some(token)) if own == "*" || own == token => {}
-                _ => return false,
-            }
-        }
+        matches_pattern(&self.0, name)
     }
 
     /// Returns `true` if some name matches both patterns.
@@ -55,6 +46,21 @@ impl Pattern {
                 (Some(own), Some(other)) if own == "*" || other == "*" || own == other => {}
                 _ => return false,
             }
+        }
+    }
+}
+
+/// Returns `true` if a pattern in the syntax of [`Pattern`], which is also that of NATS, matches a
+/// topic's name or a subject.
+pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let mut pattern = pattern.split('.');
+    let mut name = name.split('.');
+
+    loop {
+        match (pattern.next(), name.next()) {
+            (None, None) | (Some(">"), Some(_)) => return true,
+            (Some(expected), Some(token)) if expected == "*" || expected == token => {}
+            _ => return false,
         }
     }
 }
