@@ -4,9 +4,10 @@ use std::io::Write;
 
 use serde::{Deserialize, Serialize};
 
-use super::text::{self, LimitedText, MAX_DEPTH, hex};
+use super::text::{self, LimitedText, MAX_DEPTH};
 use super::transcode;
 use crate::config::formatter::{Formatted, describe_panic};
+use crate::config::partitioner::hex;
 use crate::message::envelope::Envelope;
 use crate::sync::unwind;
 

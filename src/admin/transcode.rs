@@ -16,7 +16,8 @@ use std::io::Write;
 use serde::Serialize;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use super::text::{LimitedText, MAX_DEPTH, MAX_LEN, hex};
+use super::text::{LimitedText, MAX_DEPTH, MAX_LEN};
+use crate::config::partitioner::hex;
 
 /// Returns `false` unless the bytes are one value, and its text is within the limit.
 pub(super) fn json(bytes: &[u8], text: &mut LimitedText) -> bool {
