@@ -28,7 +28,6 @@ struct Session {
     heartbeat: u64,
     timeout_ms: u64,
     partitions: BTreeSet<u32>,
-    #[serde(default)]
     stalled: bool,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     declined: BTreeSet<u32>,

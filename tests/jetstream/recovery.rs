@@ -319,7 +319,7 @@ fn error_is_cleared_after_partition_is_given_up() {
         let join = async || {
             let entry = bucket.entry("g.sessions").await.unwrap().unwrap();
             let mut sessions: Value = serde_json::from_slice(&entry.value).unwrap();
-            sessions["b"] = json!({ "heartbeat": 1, "timeout_ms": 300_000, "partitions": [] });
+            sessions["b"] = json!({ "heartbeat": 1, "timeout_ms": 300_000, "partitions": [], "stalled": false });
             bucket
                 .update("g.sessions", sessions.to_string().into(), entry.revision)
                 .await
