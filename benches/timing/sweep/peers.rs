@@ -7,7 +7,7 @@ use std::io::Write;
 use std::sync::Mutex;
 use std::thread;
 
-use crossbeam_channel::{Select, bounded, unbounded};
+use crossbeam_channel::{Select, TryRecvError, bounded, unbounded};
 use dashmap::DashMap;
 
 use crate::support::{once, repeat, scattered};
@@ -92,14 +92,13 @@ pub(crate) fn select_round_trip(count: u64) -> f64 {
             select.recv(receiver);
         }
 
+        // Unlike `select`, `ready` spins before it sleeps. It can return spuriously.
         loop {
-            let selected = select.select();
-            let receiver = &receivers[selected.index()];
-
-            let Ok(value) = selected.recv(receiver) else {
-                break;
-            };
-            replies.send(value).unwrap();
+            match receivers[select.ready()].try_recv() {
+                Ok(value) => replies.send(value).unwrap(),
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => break,
+            }
         }
     });
 
