@@ -1,5 +1,6 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
+use futures::FutureExt;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::error::SettleError;
 use ringlog::executor::Threads;
@@ -349,6 +350,41 @@ fn seek_to_a_time_skips_an_older_waiting_record_behind_one_in_flight() -> TestRe
 
     let stats = group.stats();
     assert_eq!((stats.counters.skipped, stats.unacked), (2, 0));
+    Ok(())
+}
+
+/// A binary search would miss this record, because the timestamps are not in order.
+#[test]
+fn seek_to_a_time_finds_a_record_that_has_overtaken_waiting_publishes() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new()
+        .retention(RetentionPolicy::Recent)
+        .capacity(8)
+        .timestamps();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..8))?;
+    let mut waiting = Vec::from_iter((9..13).map(|value| Box::pin(topic.publish_async(value))));
+    for publish in &mut waiting {
+        assert!(publish.now_or_never().is_none());
+    }
+
+    simulator.advance(secs(10));
+    consumer.try_recv(5)?.ack()?;
+    assert_eq!(topic.try_publish(8)?.offset, 8);
+    for publish in &mut waiting {
+        publish.now_or_never().expect("the topic has room")?;
+    }
+
+    let time = StartAt::Time(Timestamp::ZERO.saturating_add(secs(5)));
+    assert_eq!(group.seek(0, time)?, 8);
+
+    let batch = consumer.try_recv(5)?;
+    let times = Vec::from_iter(batch.iter().filter_map(|record| record.timestamp()));
+    assert!(times[0] > times[4], "{times:?}");
+    batch.ack()?;
     Ok(())
 }
 
