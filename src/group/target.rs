@@ -1,6 +1,6 @@
 //! Finding the offset at which a group starts, or to which it seeks.
 //!
-//! That takes two steps. [`prepare_target`] does what can block or fail. [`resolve_target`] does
+//! That takes two steps. [`prepare_target`] does what can block or fail. A [`resolver`] does
 //! the rest while the log keeps publishers from overwriting the result.
 
 use std::cell::Cell;
