@@ -98,8 +98,9 @@ impl<K> History<K> {
     /// Returns the oldest entry that has the hash of `from` and is not older than it.
     fn next_with_hash(&mut self, from: EntryId) -> Option<&mut Entry<K>> {
         let list = self.entries.get_mut(&from.hash)?;
-        list.iter_mut()
-            .find(|entry| entry.sequence >= from.sequence)
+        let index = list.partition_point(|entry| entry.sequence < from.sequence);
+
+        list.get_mut(index)
     }
 
     /// Adds an entry that is in progress.
