@@ -29,7 +29,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 92.4, publish::trades),
     Scenario::new("Topic::publish, u64 key", 151.0, publish::arrays_with_keys),
-    Scenario::new("publish_batch of 64", 24.4, publish::batches),
+    Scenario::new("publish_batch of 64", 23.5, publish::batches),
     Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
