@@ -29,7 +29,7 @@ impl Sink {
         self.socket.send(&value.to_le_bytes()).unwrap();
 
         let writes = self.writes.fetch_add(1, Relaxed) + 1;
-        if writes % self.clients == 0 {
+        if writes.is_multiple_of(self.clients) {
             self.done.send(value).unwrap();
         }
     }
