@@ -1,8 +1,7 @@
 //! Page reuse against stale publishers and against readers.
 
-use std::collections::BTreeSet;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use ringlog::config::RetentionPolicy;
 use ringlog::{Batch, Consumer, GroupConfig, Overflow, StartAt};
@@ -91,33 +90,57 @@ fn two_publishers_share_a_growing_list_of_spares() {
     });
 }
 
-/// Version 0.1 dropped a payload twice here. One publisher is suspended while it installs a page,
-/// a second one while it reclaims, and a third one publishes until that page is retired.
+/// A publisher is suspended while it installs the first page, and another thread just before it
+/// takes that page's record to drop it. A third thread drops the record, and publishes up to the
+/// offset `last`. If the publisher then gets that page as its spare, the stale thread must still
+/// fail to take the record.
 ///
-/// All schedules would be too many, so loom explores only those in which the third publisher finds
-/// both others suspended and one offset claimed. The outcome says whether it did.
-#[test]
-fn stale_installer_and_stale_reclaimer_drop_each_payload_once() {
-    check(2, [false, true], || {
+/// All schedules would be too many. Loom tries each pair of places at which the two can be
+/// suspended, and finishes each with one schedule. The outcome says whether both were overtaken.
+fn stale_installer_and_stale_reclaimer(last: u64) {
+    check(2, [false, true], move || {
         let fixture = Fixture::new(capacity(1).retention(RetentionPolicy::Unacked));
-        let (running, overtaken) = (AtomicUsize::new(0), AtomicBool::new(false));
-        let publish = |id, already_running| {
-            explore_if(running.fetch_add(1, Relaxed) == already_running);
-            let offset = fixture.publish(id);
-            explore_if(overtaken.load(Relaxed));
+        let group = fixture.group("group");
+        let is_published_at = |offset| fixture.try_publish(offset) == Some(offset);
+
+        let running = AtomicUsize::new(0);
+        let enter = |already_running| explore_if(running.fetch_add(1, Relaxed) == already_running);
+        let leave = || {
+            loom::skip_branch();
             running.fetch_sub(1, Relaxed);
-            offset
+        };
+
+        let install = || {
+            enter(0);
+            fixture.try_publish(99);
+            leave();
+        };
+        let reclaim = || {
+            enter(1);
+            explore_if(uninterrupted(|| is_published_at(0)));
+            group.delete().unwrap();
+            leave();
         };
         let overtake = || {
-            let are_suspended = explore_if(running.load(Relaxed) == 2);
-            let offsets = uninterrupted(|| [fixture.publish(0), fixture.publish(1)]);
-            overtaken.store(explore_if(are_suspended && offsets == [1, 2]), Relaxed);
-            offsets
+            loom::skip_branch();
+            let has_overtaken = running.load(Relaxed) == 2 && (1..=last).all(is_published_at);
+
+            // Otherwise the publisher would go on to use the page, which would hide a fault.
+            if has_overtaken {
+                fixture.topic.finish();
+            }
+            has_overtaken
         };
-        let (a, b, [c, d]) = race3(|| publish(98, 0), || publish(99, 1), overtake);
-        assert_eq!(BTreeSet::from([a, b, c, d]), BTreeSet::from([0, 1, 2, 3]));
-        overtaken.into_inner()
+
+        let ((), (), has_overtaken) = race3(install, reclaim, overtake);
+        has_overtaken
     });
+}
+
+/// The ring cycles through three pages, so one of these offsets leaves the first page as the spare.
+#[test]
+fn stale_installer_and_stale_reclaimer_drop_each_payload_once() {
+    (2..=4).for_each(stale_installer_and_stale_reclaimer);
 }
 
 fn reader_against_overwrite(producers: Producers) {
