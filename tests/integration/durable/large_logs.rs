@@ -100,6 +100,7 @@ mod memory {
     const KIB: u64 = 1 << 10;
 
     const RECORD_LEN: u64 = 1000;
+    const BATCH_LEN: u64 = 1000;
     const MAX_RESIDENT_BYTES: u64 = 200_000_000;
 
     #[test]
@@ -112,8 +113,11 @@ mod memory {
         let (directory, count) = (directory(), bytes.div_ceil(RECORD_LEN));
         let broker = Broker::open(&directory)?;
         let topic = broker.create_topic("t", config())?;
-        for offset in 0..count {
-            topic.publish(value(offset, RECORD_LEN))?;
+
+        // Each publish waits for a sync, so single records would take too long.
+        for start in (0..count).step_by(BATCH_LEN as usize) {
+            let offsets = start..count.min(start + BATCH_LEN);
+            topic.publish_batch(&mut offsets.map(|offset| value(offset, RECORD_LEN)).collect())?;
         }
         topic.flush()?;
         assert!(broker.close().report().store_errors.is_empty());

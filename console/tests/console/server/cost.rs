@@ -177,9 +177,7 @@ fn page_of_a_million_dead_letters_takes_under_3_percent_of_a_core() {
         group
             .subscribe("worker", |_| Err(Failure::reject("invalid job")))
             .unwrap();
-        for job in 0..COUNT {
-            topic.publish(job).unwrap();
-        }
+        topic.publish_batch(&mut Vec::from_iter(0..COUNT)).unwrap();
         broker.drain(10 * WATCHDOG).unwrap();
         assert_eq!(group.stats().dead_letters, u64::from(COUNT));
 
