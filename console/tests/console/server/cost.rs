@@ -79,16 +79,19 @@ fn create_groups(broker: &Broker, groups: usize, is_durable: bool) -> Vec<Consum
         let topic = broker
             .create_topic(&format!("topic-{topic}"), config)
             .unwrap();
-        topic.publish_batch(&mut Vec::from_iter(0..100)).unwrap();
 
-        for index in 0..10 {
+        let join = |index| {
             let retry = RetryPolicy::fixed(5, Duration::from_secs(3600));
             let config = GroupConfig::earliest()
                 .order(DeliveryOrder::Key)
                 .retry(retry);
             let group = topic.group(&format!("group-{index}"), config).unwrap();
-            let mut member = group.consumer("worker").unwrap();
+            group.consumer("worker").unwrap()
+        };
+        let topic_members = Vec::from_iter((0..10).map(join));
+        topic.publish_batch(&mut Vec::from_iter(0..100)).unwrap();
 
+        for (index, mut member) in topic_members.into_iter().enumerate() {
             let failures = if index < 2 { 100 } else { 0 };
             for _ in 0..failures {
                 let delivery = member.recv_timeout(1, WATCHDOG).unwrap();
