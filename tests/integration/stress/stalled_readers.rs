@@ -684,7 +684,9 @@ mod durable {
                 counts: round.counts.clone(),
                 fault: round.fault,
             };
-            let config = TopicConfig::new().durable_with(codec);
+
+            // A transaction for each record would make a long run take many minutes.
+            let config = TopicConfig::new().durable_with(codec).manual_confirm();
 
             round.run(broker, config, producers, true)
         });
