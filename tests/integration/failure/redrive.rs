@@ -276,6 +276,30 @@ fn redriven_record_does_not_hold_the_committed_offset_back() {
 }
 
 #[test]
+fn redriven_record_waits_while_released_records_fill_max_in_flight() -> TestResult {
+    for (max_in_flight, order) in [(2, [1, 0, 2]), (3, [0, 1, 2])] {
+        let mut pull = Pull::new(retrying().max_in_flight(max_in_flight))?;
+        pull.reject(0);
+
+        // One record waits for its retry, and the released one waits behind it.
+        pull.topic.publish_batch(&mut vec![1, 2])?;
+        pull.consumer.try_recv(2)?.release()?;
+        pull.receive(1).nack(Failure::from("later"))?;
+
+        pull.redrive_all();
+        let early = pull.consumer.try_recv(1).map(|batch| batch.release());
+        assert_eq!(early.is_ok(), max_in_flight == 3);
+
+        pull.simulator.advance(millis(10));
+        for value in order {
+            pull.receive(value).ack()?;
+        }
+        assert_eq!(dead(&pull.group), []);
+    }
+    Ok(())
+}
+
+#[test]
 fn redriven_record_takes_turns_with_the_records_of_its_key() -> TestResult {
     let mut p = Pull::new(retrying().order(DeliveryOrder::Key))?;
     p.reject(1);

@@ -3,11 +3,14 @@
 //! The scheduler decides the order of dead letters across partitions, and so their ids. The harness
 //! therefore finds the id of each of the model's dead letters by its place in its partition.
 
-use ringlog::{DeadLetterId, Position};
+use ringlog::{DeadLetterId, DeliveryOrder, Position};
 
 use super::super::model::{Event, Refusal};
 use super::super::scenario::{Control, Selection};
 use super::{Call, Harness, refusal};
+
+/// The most records that `Consumer::run` acquires at once.
+const MAX_RUN_PREFETCH: usize = 128;
 
 /// A dead letter that a call names. It need not exist any more.
 #[derive(Clone, Copy)]
@@ -50,8 +53,22 @@ impl Harness {
         Some((group, selected))
     }
 
+    /// Returns whether records that no handler has seen could make a redriven record wait for room.
+    /// In partition order, `run` acquires records ahead and releases them when a call fails. Those
+    /// still count towards `max_in_flight`, and the model does not know how many there are.
+    fn may_fill_window_unseen(&self, group: usize) -> bool {
+        let spec = self.model.groups[group].spec;
+
+        self.is_async
+            && spec.order == DeliveryOrder::Partition
+            && (2..=MAX_RUN_PREFETCH).contains(&spec.max_in_flight)
+    }
+
     pub(super) fn redrive(&mut self, selection: Selection) -> Option<()> {
         let (group, selected) = self.select_dead_letters(selection)?;
+        if self.may_fill_window_unseen(group) {
+            return None;
+        }
 
         self.replay_calls();
         let actual = self.groups[group].redrive(selected.iter().map(|selected| selected.id));
