@@ -3,13 +3,16 @@
 # The tools that check the unsafe code, for .ci/run and scripts/extended.
 # Source scripts/steps.sh first.
 
+# An installed `nightly` can be older than the Rust that the library needs, so this names a date.
+nightly=nightly-2026-11-11
+
 # The tests of traces use no unsafe code, and their dependencies would slow down each build.
 local_tests=(--package ringlog-tests --no-default-features --features local)
 
 # Usage: require_miri [CARGO_ARGUMENT...]
 require_miri() {
-    require_toolchain nightly miri rust-src
-    install_or_skip "Miri's standard library" cargo +nightly miri setup "$@"
+    require_toolchain "$nightly" miri rust-src
+    install_or_skip "Miri's standard library" cargo "+$nightly" miri setup "$@"
 }
 
 # Usage: miri CARGO_ARGUMENT...
@@ -20,7 +23,7 @@ miri() {
     # leaks. AddressSanitizer checks for leaks instead.
     MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation ${extra_miri_flags:-}" \
         RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
-        with_timeout 1800 cargo +nightly miri test --locked "${local_tests[@]}" "$@"
+        with_timeout 1800 cargo "+$nightly" miri test --locked "${local_tests[@]}" "$@"
 }
 
 # Usage: miri_on TARGET

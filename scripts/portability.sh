@@ -38,20 +38,3 @@ unpack_packages() {
     printf '[patch.crates-io]\nringlog-broker.path = "../ringlog-broker"\n' \
         >>"$scratch/ringlog-console/Cargo.toml"
 }
-
-# Usage: minimum_rust PACKAGE
-minimum_rust() { sed -n 's/^rust-version = "\(.*\)"/\1.0/p' "$scratch/$1/Cargo.toml"; }
-
-# Usage: check_package PACKAGE RUST_VERSION CARGO_ARGUMENT...
-# Type-checks a package that `unpack_packages` has unpacked.
-check_package() {
-    require_toolchain "$2"
-    cargo "+$2" check --manifest-path "$scratch/$1/Cargo.toml" --target-dir target/msrv "${@:3}"
-}
-
-# The storage features need a newer Rust than the rest of the library.
-check_library_without_storage() {
-    local features
-    features=$(list_features | grep -vxe durable -e jetstream | xargs)
-    check_package ringlog-broker "$(minimum_rust ringlog-broker)" --locked --features "$features"
-}

@@ -28,7 +28,7 @@ env:
   # A step that cannot install its tools must fail, because a green job's summary is seldom read.
   FORBID_SKIPS: 1
   # The lints and the instruction counts change with the compiler, so it is updated deliberately.
-  RUST_VERSION: 1.95.0
+  RUST_VERSION: 1.100.1
 
 jobs:
   tests:
@@ -49,7 +49,7 @@ jobs:
       matrix:
         steps:
           - format scripts dependencies clippy features docs public_api
-          - msrv unsupported aarch64
+          - unsupported aarch64
           - loom races miri
           - asan tsan fuzz
     runs-on: ubuntu-24.04

@@ -376,10 +376,10 @@ impl<'a> Survey<'a> {
     /// Returns the name of a full topic to which a group publishes.
     fn full_topic_of(&mut self, group: &Arc<GroupState>) -> Option<Arc<str>> {
         let mut sources = group.full_topics.waiting();
-        if let Some((record, source)) = group.full_topics.last_deferral() {
-            if group.partition(record.partition).committed() <= record.offset {
-                sources.push(source);
-            }
+        if let Some((record, source)) = group.full_topics.last_deferral()
+            && group.partition(record.partition).committed() <= record.offset
+        {
+            sources.push(source);
         }
 
         let mut topics: Vec<_> = sources.iter().filter_map(Backpressure::topic).collect();

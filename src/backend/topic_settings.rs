@@ -70,13 +70,13 @@ impl TopicSettings {
         }
 
         let schemas = self.schema.as_ref().zip(declared.schema.as_ref());
-        if let Some(((name, version), (new_name, new_version))) = schemas {
-            if new_name != name || new_version < version {
-                return Some(format!(
-                    "version {version} of the schema `{name}`, but this program declares version \
+        if let Some(((name, version), (new_name, new_version))) = schemas
+            && (new_name != name || new_version < version)
+        {
+            return Some(format!(
+                "version {version} of the schema `{name}`, but this program declares version \
                      {new_version} of `{new_name}`"
-                ));
-            }
+            ));
         }
 
         if is_lowered(self.max_bytes, declared.max_bytes) {

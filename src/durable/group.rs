@@ -222,10 +222,11 @@ impl GroupWriter {
     fn trim_withheld(&self, group: &GroupState, partition: u32, withheld: &Withheld) {
         let handle = PartitionHandle::new(group, partition);
 
-        if !self.row.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
-            if let Some(last) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
-                handle.forget_withheld_below(last.end);
-            }
+        if !self.row.has_stages
+            && withheld.len() > MAX_UNUSED_WITHHELD
+            && let Some(last) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2)
+        {
+            handle.forget_withheld_below(last.end);
         }
 
         // No stage can read the records that retention has removed.

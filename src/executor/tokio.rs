@@ -257,11 +257,12 @@ impl BlockingJob {
         let stops_time = task.job.stops_time_for_recheck();
 
         let next_recheck = *self.next_recheck.lock();
-        if let Some((real_time, time)) = next_recheck {
-            if std::time::Instant::now() < real_time && task.clock.now() < time {
-                *slot = Some(task);
-                return Some((time, Some(interval)));
-            }
+        if let Some((real_time, time)) = next_recheck
+            && std::time::Instant::now() < real_time
+            && task.clock.now() < time
+        {
+            *slot = Some(task);
+            return Some((time, Some(interval)));
         }
 
         loop {

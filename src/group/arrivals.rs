@@ -54,10 +54,10 @@ impl PartitionView<'_> {
         }
 
         let mut key_name = None;
-        if let Some(describe_key) = &self.group.settings.describe_key {
-            if arrival.needs_key_name {
-                key_name = describe_key(reader, offset);
-            }
+        if let Some(describe_key) = &self.group.settings.describe_key
+            && arrival.needs_key_name
+        {
+            key_name = describe_key(reader, offset);
         }
 
         let mut copy = None;

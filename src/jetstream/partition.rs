@@ -494,10 +494,10 @@ impl Partition {
         } = self.assignment.borrow().clone();
 
         // A claim ends with the session that has made it.
-        if let Some(own) = &state.ownership {
-            if own.entry.owner.as_deref() != session.as_deref() {
-                self.revoke(state);
-            }
+        if let Some(own) = &state.ownership
+            && own.entry.owner.as_deref() != session.as_deref()
+        {
+            self.revoke(state);
         }
 
         let is_owned = state.ownership.is_some();

@@ -33,9 +33,9 @@
 //!    call, which pairs with either kind of `light`.
 
 // Loom always uses the fallback, so it does not model the switch.
+use std::hint::cold_path;
 use std::sync::atomic::{AtomicBool, compiler_fence};
 
-use super::hint::cold_path;
 use super::primitives::atomic::{Ordering, fence};
 
 /// A pair of barriers that orders a store before a later load. See the module documentation.

@@ -1,7 +1,7 @@
 //! Lets a thread pool replace a thread that is about to block in a library call.
 
 use std::cell::Cell;
-use std::mem::ManuallyDrop;
+use std::mem::{DropGuard, ManuallyDrop};
 use std::sync::Arc;
 
 /// What a thread's owner does before the thread blocks.
@@ -39,16 +39,9 @@ pub(crate) fn is_set() -> bool {
 /// Calls `wait` without the calling thread's hook, so that it can block even if the hook has
 /// refused. The wait must not depend on any task of the pool that owns the thread.
 pub(crate) fn without_hook<R>(wait: impl FnOnce() -> R) -> R {
-    /// Restores the hook even if the clock makes the wait unwind.
-    struct Restore(Option<Arc<dyn BlockingHook>>);
+    // The clock can make the wait unwind.
+    let _restore = DropGuard::new(replace(None), |hook| drop(replace(hook)));
 
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            replace(self.0.take());
-        }
-    }
-
-    let _restore = Restore(replace(None));
     wait()
 }
 

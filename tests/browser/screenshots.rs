@@ -85,7 +85,7 @@ fn start_uploads(broker: &Broker, release: Arc<Barrier>) -> Result<(), ringlog::
 async fn publish_orders(orders: Topic<Event>) {
     let mut invoices = 0..;
 
-    for tick in 0.. {
+    for tick in 0..=u32::MAX {
         let burst = 12.0 + 5.0 * (f64::from(tick) / 30.0).sin();
         for invoice in invoices.by_ref().take(burst as usize) {
             let customer = match invoice % 40 {

@@ -252,7 +252,7 @@ fn run_child(url: &str, first_id: u64) -> ! {
             let topic = &topic;
 
             scope.spawn(move || {
-                for id in first_id.. {
+                for id in first_id..=u64::MAX {
                     publish(topic, Event { id, key }).unwrap();
 
                     // One short write to a pipe is atomic, so a kill cannot leave half of a line.

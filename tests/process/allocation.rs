@@ -75,6 +75,10 @@ fn assert_grows_by_at_most(bytes_per_cycle: isize, mut cycle: impl FnMut()) {
 fn pending_futures_use_no_more_memory_when_polled_again_or_recreated() {
     struct NewWaker;
 
+    #[expect(
+        clippy::manual_noop_waker,
+        reason = "each waker must be a different one"
+    )]
     impl Wake for NewWaker {
         fn wake(self: Arc<Self>) {}
     }

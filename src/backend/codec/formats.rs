@@ -137,8 +137,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        let value = Checked(value, Limits::ANY_FLOAT);
-        *buffer = postcard::to_extend(&value, std::mem::take(buffer))?;
+        postcard::to_extend(&Checked(value, Limits::ANY_FLOAT), buffer)?;
         Ok(())
     }
 

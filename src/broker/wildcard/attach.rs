@@ -2,11 +2,11 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use super::state::{Shared, State};
 use crate::broker::group::Group;
-use crate::broker::rollback::Rollback;
 use crate::broker::topic::Topic;
 use crate::broker::topic::state::Entry;
 use crate::config::GroupConfig;
@@ -48,7 +48,7 @@ where
 
         // The guard restores the depth even if the callback panics.
         DEPTH.set(DEPTH.get() + 1);
-        let _leave = Rollback(Some(|| DEPTH.set(DEPTH.get() - 1)));
+        let _leave = DropGuard::new((), |()| DEPTH.set(DEPTH.get() - 1));
 
         (self.on_group)(downcast(entry).handle(group))
     }

@@ -1,6 +1,7 @@
 //! Starting a wildcard subscription.
 
 use std::any::TypeId;
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use super::attach::{Wildcard, attach};
@@ -10,7 +11,6 @@ use super::subscription::WildcardSubscription;
 use crate::broker::group::Group;
 use crate::broker::handle::Broker;
 use crate::broker::registry::Registry;
-use crate::broker::rollback::Rollback;
 use crate::broker::topic::state::Entry;
 use crate::config::{GroupConfig, TopicConfig, validate_name};
 use crate::driver::record::Record;
@@ -94,9 +94,9 @@ impl Broker {
         let subscription = WildcardSubscription::new(shared, self.0.topics.clone());
 
         // After an error or a panic, the caller has no handle with which to stop the subscription.
-        let rollback = Rollback(Some(|| subscription.abandon()));
+        let rollback = DropGuard::new((), |()| subscription.abandon());
         attach(topics.iter().map(|entry| (&wildcard, entry)))?;
-        rollback.cancel();
+        DropGuard::dismiss(rollback);
 
         Ok(subscription)
     }

@@ -308,7 +308,9 @@ impl WildcardSubscription {
     ///
     /// Once the future has been polled, dropping it stops the subscription as a timeout does.
     pub async fn unsubscribe_async(&self, timeout: Duration) -> Result<(), Error> {
-        let _guard = StopOnDrop(self);
+        // If the future is dropped, the sealed groups would block their topics' publishers forever.
+        let _guard =
+            std::mem::DropGuard::new(self, |this| _ = complete(this.stop_in(Mode::NoWait)));
 
         self.unsubscribe_in(Mode::Suspend, timeout).await
     }
@@ -324,18 +326,6 @@ impl WildcardSubscription {
     /// Once the future has been polled, dropping it only ends the wait.
     pub async fn stop_async(&self) -> Result<(), Error> {
         self.stop_in(Mode::Suspend).await
-    }
-}
-
-/// Stops the subscription of an `unsubscribe` whose future is dropped. Its sealed groups would
-/// otherwise block their topics' publishers forever.
-#[cfg(feature = "async")]
-struct StopOnDrop<'a>(&'a WildcardSubscription);
-
-#[cfg(feature = "async")]
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        let _ = complete(self.0.stop_in(Mode::NoWait));
     }
 }
 

@@ -176,10 +176,10 @@ impl StoredRecords {
     /// Returns the reason why the record at `offset` cannot be delivered, if there is one.
     pub(super) fn error_at(&self, offset: u64) -> Option<StorageError> {
         // After a failed write, the records above the high watermark will never be stored.
-        if let Some(failure) = self.log.storage_failure() {
-            if offset >= self.external().high_watermark.offset() {
-                return Some(failure.clone());
-            }
+        if let Some(failure) = self.log.storage_failure()
+            && offset >= self.external().high_watermark.offset()
+        {
+            return Some(failure.clone());
         }
 
         self.state.lock().unreadable.get(&offset).cloned()

@@ -26,12 +26,7 @@ impl LastError {
 
     /// Returns as much of the start of `message` as an error keeps.
     pub(crate) fn shorten(mut message: String) -> String {
-        let mut len = message.len().min(MAX_MESSAGE_LEN);
-        while !message.is_char_boundary(len) {
-            len -= 1;
-        }
-
-        message.truncate(len);
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_LEN));
         message
     }
 

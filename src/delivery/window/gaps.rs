@@ -61,10 +61,10 @@ impl ReportedGaps {
     pub(super) fn give_back(&mut self, id: DeliveryId, offset: u64) {
         let found = self.carried.binary_search_by_key(&id, |carried| carried.id);
 
-        if let Some(carried) = found.ok().map(|index| self.carried[index]) {
-            if carried.carrier == offset {
-                self.returned.push(carried.gap);
-            }
+        if let Some(carried) = found.ok().map(|index| self.carried[index])
+            && carried.carrier == offset
+        {
+            self.returned.push(carried.gap);
         }
     }
 

@@ -87,10 +87,10 @@ impl Leases {
     pub(super) fn start(&mut self, id: DeliveryId, delivery: &mut DeliveryInfo, is_only: bool) {
         delivery.deadline = self.deadline(delivery.since);
 
-        if let Some(common) = &mut self.common_deadline {
-            if is_only || *common < delivery.deadline {
-                *common = delivery.deadline;
-            }
+        if let Some(common) = &mut self.common_deadline
+            && (is_only || *common < delivery.deadline)
+        {
+            *common = delivery.deadline;
         }
         if !self.is_suspended(id) {
             self.running.insert((delivery.deadline, id), ());

@@ -138,10 +138,10 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
     pub(super) fn first_above(&self, key: K) -> Option<&V> {
         let entries = self.entries.as_deref()?;
 
-        if entries.is_low(key) {
-            if let Some(value) = entries.first_low_above(key) {
-                return Some(value);
-            }
+        if entries.is_low(key)
+            && let Some(value) = entries.first_low_above(key)
+        {
+            return Some(value);
         }
 
         let (_, value) = entries.high.iter().find(|&&(other, _)| other > key)?;

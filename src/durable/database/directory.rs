@@ -127,7 +127,6 @@ pub(super) struct LockedDirectory {
     lock_file: File,
 }
 
-#[clippy::msrv = "1.90"]
 impl LockedDirectory {
     /// Creates the directory if it does not exist, and locks it.
     pub(super) fn acquire(directory: &Path) -> Result<Arc<Self>, StorageError> {
@@ -214,7 +213,6 @@ impl LockedDirectory {
     }
 }
 
-#[clippy::msrv = "1.90"]
 impl Drop for LockedDirectory {
     fn drop(&mut self) {
         // Closing the file is not enough, because a child process shares the lock between its

@@ -31,7 +31,7 @@ impl History {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("numbers can be encoded")
+        postcard::to_vec(self).expect("numbers can be encoded")
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {

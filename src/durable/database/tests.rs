@@ -376,7 +376,7 @@ impl StorageBackend for MemoryFile {
         let count_down = |reads: usize| reads.checked_sub(1);
         if self
             .failing_reads
-            .fetch_update(SeqCst, SeqCst, count_down)
+            .try_update(SeqCst, SeqCst, count_down)
             .is_ok()
         {
             return Err(io::Error::other("the read fails").into());

@@ -91,7 +91,6 @@ pub(super) struct FileHeader {
     pub(super) unsynced: Vec<Range<u64>>,
 }
 
-#[clippy::msrv = "1.90"]
 impl FileHeader {
     /// Returns `true` if the first block of a file is a header, and says that the file was closed.
     pub(super) fn shows_close(block: &[u8]) -> bool {
@@ -130,7 +129,6 @@ impl FileHeader {
 }
 
 /// Returns the list that follows the header, unless it is missing or damaged.
-#[clippy::msrv = "1.90"]
 fn parse_list(block: &[u8]) -> Option<Vec<Range<u64>>> {
     let (words, _) = block[LIST_OFFSET..].as_chunks::<WORD_LEN>();
     let mut words = words.iter().map(|word| u64::from_le_bytes(*word));

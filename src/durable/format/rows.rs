@@ -132,7 +132,7 @@ pub(crate) fn count_ids(ranges: &[Range<u64>]) -> u64 {
 }
 
 pub(super) fn append(bytes: &mut Vec<u8>, row: &impl Serialize) {
-    *bytes = postcard::to_extend(row, std::mem::take(bytes)).expect("a row can be encoded");
+    postcard::to_extend(row, bytes).expect("a row can be encoded");
 }
 
 /// Decodes a value from the front of `bytes`, and advances `bytes` past it.

@@ -771,7 +771,7 @@ mod kill {
                 let mut publish = form.declare(&broker, &format!("t{index}"), durable(), token);
 
                 scope.spawn(move || {
-                    for value in 0.. {
+                    for value in 0..=u64::MAX {
                         publish(value).unwrap();
 
                         // One short write to a pipe is atomic, so a kill cannot leave half a line.

@@ -84,7 +84,7 @@ impl Output {
         rows: impl IntoIterator<Item = [String; N]>,
     ) {
         let mut table = comfy_table::Table::new();
-        table.load_preset(presets::NOTHING);
+        table.load_style(presets::NOTHING);
         table.set_header(columns.map(|(Column::Word(s) | Column::Number(s) | Column::Text(s))| s));
 
         if let Some((_, width)) = console::Term::stdout().size_checked() {
