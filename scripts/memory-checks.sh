@@ -4,7 +4,7 @@
 # Source scripts/steps.sh first.
 
 # An installed `nightly` can be older than the Rust that the library needs, so this names a date.
-nightly=nightly-2026-11-11
+nightly="nightly-2026-11-11"
 
 # The tests of traces use no unsafe code, and their dependencies would slow down each build.
 local_tests=(--package ringlog-tests --no-default-features --features local)
