@@ -27,13 +27,13 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("Producer::publish", 45.9, publish::trades_by_producer),
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
-    Scenario::new("Topic::publish", 92.4, publish::trades),
+    Scenario::new("Topic::publish", 97.5, publish::trades),
     Scenario::new("Topic::publish, u64 key", 151.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 23.5, publish::batches),
     Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
-    Scenario::new("partition order, handler, 64 available", 32.0, |broker| {
+    Scenario::new("partition order, handler, 64 available", 27.1, |broker| {
         receive::handler(broker, Partition, 64)
     }),
     Scenario::new("partition order, after finish", 142.0, |broker| {
@@ -73,7 +73,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("key order, batch of 64", 231.0, |broker| {
         receive::consumer(broker, Key, 64)
     }),
-    Scenario::new("backlog, subscribe, empty", 29.0, |broker| {
+    Scenario::new("backlog, subscribe, empty", 24.0, |broker| {
         backlog::subscribe(broker, handlers::empty())
     }),
     Scenario::new("backlog, subscribe, prices", 50.9, |broker| {
@@ -94,7 +94,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     }),
     Scenario::new(
         "backlog, for_each with a token",
-        82.0,
+        88.4,
         backlog::for_each_with_token,
     ),
     Scenario::new("backlog, shared order", 142.0, |broker| {
@@ -106,7 +106,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("backlog, DropOldest", 170.0, |broker| {
         backlog::overflow(broker, DropOldest, None)
     }),
-    Scenario::new("backlog, DropOldest, prefetch of 64", 34.9, |broker| {
+    Scenario::new("backlog, DropOldest, prefetch of 64", 29.9, |broker| {
         backlog::overflow(broker, DropOldest, Some(64))
     }),
     Scenario::new("backlog, Block", 154.0, |broker| {
@@ -135,7 +135,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("dropping, handler, 1 available", 663.0, |broker| {
         dropping::handler(broker, Partition, 1)
     }),
-    Scenario::new("dropping, handler, 64 available", 53.3, |broker| {
+    Scenario::new("dropping, handler, 64 available", 50.2, |broker| {
         dropping::handler(broker, Partition, 64)
     }),
     Scenario::new("dropping, shared order, 1 available", 2728.0, |broker| {
