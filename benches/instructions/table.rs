@@ -161,10 +161,10 @@ const ASYNC_FEATURE: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_FEATURE: &[Scenario] = &[
-    Scenario::new("run(1), 1 available", 1161.0, |broker| {
+    Scenario::new("run(1), 1 available", 1202.0, |broker| {
         asynchronous::run(broker, 1)
     }),
-    Scenario::new("run(1), 64 available", 185.0, |broker| {
+    Scenario::new("run(1), 64 available", 193.0, |broker| {
         asynchronous::run(broker, 64)
     }),
     Scenario::new("stream", 623.0, asynchronous::stream),

@@ -76,6 +76,7 @@ pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R,
 
 /// Polls a handler's future, and turns a panic into a failure.
 #[cfg(feature = "async")]
+#[inline]
 pub(super) fn poll_call(
     future: Pin<&mut impl Future<Output = Result<(), Failure>>>,
     cx: &mut Context<'_>,
