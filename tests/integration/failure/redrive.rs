@@ -277,7 +277,9 @@ fn redriven_record_does_not_hold_the_committed_offset_back() {
 
 #[test]
 fn redriven_record_waits_while_released_records_fill_max_in_flight() -> TestResult {
-    for (max_in_flight, order) in [(2, [1, 0, 2]), (3, [0, 1, 2])] {
+    for (max_in_flight, at_once, after_backoff) in
+        [(2, None, vec![1, 0, 2]), (3, Some(0), vec![1, 2])]
+    {
         let mut pull = Pull::new(retrying().max_in_flight(max_in_flight))?;
         pull.reject(0);
 
@@ -287,11 +289,13 @@ fn redriven_record_waits_while_released_records_fill_max_in_flight() -> TestResu
         pull.receive(1).nack(Failure::from("later"))?;
 
         pull.redrive_all();
-        let early = pull.consumer.try_recv(1).map(|batch| batch.release());
-        assert_eq!(early.is_ok(), max_in_flight == 3);
+        if let Some(value) = at_once {
+            pull.receive(value).ack()?;
+        }
+        assert!(pull.is_empty());
 
         pull.simulator.advance(millis(10));
-        for value in order {
+        for value in after_backoff {
             pull.receive(value).ack()?;
         }
         assert_eq!(dead(&pull.group), []);
