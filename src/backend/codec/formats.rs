@@ -1,7 +1,9 @@
 //! The codecs that ringlog provides.
 
+use std::convert::Infallible;
 use std::fmt;
 
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserializer, Serialize};
 
@@ -143,13 +145,40 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         let mut deserializer = postcard::Deserializer::from_bytes(bytes);
-        let value = deserialize(&mut deserializer)?;
+        let value = deserialize(&mut deserializer).map_err(describe_postcard_error)?;
 
         if !deserializer.finalize()?.is_empty() {
             return Err(BYTES_LEFT.into());
         }
         Ok(value)
     }
+}
+
+/// Returns the cause in words. postcard itself displays only the name of a variant, such as `Pop`.
+#[cold]
+pub(crate) fn describe_postcard_error(
+    error: DeserializerError<UnexpectedEnd, Infallible>,
+) -> String {
+    let cause = match &error {
+        DeserializerError::Decode(error) => match error {
+            DecodeError::Pop(UnexpectedEnd) => "the bytes end before the value does",
+            DecodeError::BadVarint => "an integer is too large for its type",
+            DecodeError::BadBool => "a `bool` is neither 0 nor 1",
+            DecodeError::BadOption => "an `Option` is neither `None` nor `Some`",
+            DecodeError::BadUtf8 => "a string is not valid utf-8",
+            DecodeError::BadChar => "a `char` is not one character",
+            _ => return error.to_string(),
+        },
+        DeserializerError::UnsupportedDeserAny
+        | DeserializerError::UnsupportedDeserIdent
+        | DeserializerError::UnsupportedDeserIgnoredAny => {
+            "the type needs names or type tags, which postcard does not store"
+        }
+        DeserializerError::Custom(custom) if let Some(message) = custom.message() => message,
+        _ => return error.to_string(),
+    };
+
+    cause.to_owned()
 }
 
 /// A [`Codec`] that stores byte strings as they are, such as `Vec<u8>`, `Box<[u8]>` and `Bytes`.

@@ -17,5 +17,7 @@ mod outline;
 mod serializer;
 
 pub(crate) use erased::erase;
+#[cfg(feature = "durable")]
+pub(crate) use formats::describe_postcard_error;
 pub use formats::{Json, MessagePack, Postcard, RawBytes};
 pub use interface::{Codec, CodecError};

@@ -6,6 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::backend::Declaration;
+use crate::backend::codec::describe_postcard_error;
 use crate::backend::topic_settings::{TopicSettings, mismatch};
 use crate::error::{StorageError, StorageErrorKind};
 use crate::group::StoredSettings;
@@ -138,7 +139,8 @@ pub(super) fn append(bytes: &mut Vec<u8>, row: &impl Serialize) {
 /// Decodes a value from the front of `bytes`, and advances `bytes` past it.
 pub(super) fn take<'a, R: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<R, StorageError> {
     let (row, rest) = postcard::take_from_bytes(bytes)
-        .map_err(|error| corrupt(format_args!("a row is malformed: {error}")))?;
+        .map_err(describe_postcard_error)
+        .map_err(|cause| corrupt(format_args!("a row is malformed: {cause}")))?;
 
     *bytes = rest;
     Ok(row)

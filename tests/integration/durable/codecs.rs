@@ -215,6 +215,27 @@ fn bytes_after_a_value_are_refused() {
     }
 }
 
+#[test]
+fn postcard_says_why_it_cannot_decode_a_value() {
+    fn cause<T: Debug + Serialize + DeserializeOwned>(bytes: &[u8]) -> String {
+        Codec::<T>::decode(&Postcard, bytes)
+            .unwrap_err()
+            .to_string()
+    }
+
+    assert_eq!(
+        cause::<(u8, u8)>(&[1]),
+        "the bytes end before the value does"
+    );
+    assert_eq!(
+        cause::<u16>(&[255, 255, 255]),
+        "an integer is too large for its type"
+    );
+    assert_eq!(cause::<String>(&[1, 255]), "a string is not valid utf-8");
+    assert!(cause::<Value>(&[1]).contains("which postcard does not store"));
+    assert!(cause::<Result<u8, u8>>(&[2, 0]).starts_with("invalid value"));
+}
+
 /// Asserts that each way of publishing `value` fails with this `remedy`, returns the value, and stores
 /// nothing.
 fn assert_refused<T: Payload>(codec: impl Codec<T>, value: T, remedy: &str) {
