@@ -11,16 +11,17 @@
 //!
 //! Neither call orders other memory accesses. The caller does that through the atomic value.
 
-#[cfg(all(target_os = "linux", not(ringlog_loom)))]
+#[cfg(all(target_os = "linux", not(any(ringlog_loom, miri))))]
 pub(crate) use linux::Futex;
 #[cfg(ringlog_loom)]
 pub(crate) use model::Futex;
-#[cfg(not(any(target_os = "linux", ringlog_loom)))]
+#[cfg(all(any(not(target_os = "linux"), miri), not(ringlog_loom)))]
 pub(crate) use portable::Futex;
 #[cfg(ringlog_loom)]
 pub use portable::Futex as PortableFutex;
 
-#[cfg(all(target_os = "linux", not(ringlog_loom)))]
+// Under Miri, rustix calls the variadic `syscall` of libc with a pointer type that Miri rejects.
+#[cfg(all(target_os = "linux", not(any(ringlog_loom, miri))))]
 mod linux {
     use std::ops::Deref;
     use std::sync::atomic::AtomicU32;
@@ -81,7 +82,7 @@ mod linux {
 ///
 /// Either the sleeper sees the new value, or the waker sees the sleeper. A sleeper claims itself
 /// before it returns, so no wake-up is used up by a thread that will not check the value again.
-#[cfg(any(not(target_os = "linux"), ringlog_loom, test))]
+#[cfg(any(not(target_os = "linux"), ringlog_loom, miri, test))]
 #[allow(
     unreachable_pub,
     missing_docs,

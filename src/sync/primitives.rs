@@ -12,7 +12,7 @@ pub(crate) use imp::sync::{Condvar, MutexGuard};
 pub(crate) use imp::thread::yield_now;
 
 /// What only the portable futex needs.
-#[cfg(any(not(target_os = "linux"), ringlog_loom, test))]
+#[cfg(any(not(target_os = "linux"), ringlog_loom, miri, test))]
 pub(super) use imp::{sync::atomic::AtomicU32, thread};
 
 pub(crate) mod atomic {
