@@ -48,7 +48,7 @@ pub(crate) fn check(settings: &Settings, history: &History, ending: &Ending) {
     for group in &groups {
         deliveries::check(group, &groups);
         settles::check(group);
-        observations::check(group);
+        observations::check(group, &groups);
         stats::check(group);
         overflow::check(group);
         completeness::check(group, &groups, ending.stored.as_ref());

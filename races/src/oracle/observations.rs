@@ -8,7 +8,7 @@ use super::evidence::Group;
 use crate::history::{Call, Delivery, END, Seen, Span, Time};
 use crate::scenario::{GroupOp, MemberOp, Op, Wait};
 
-pub(super) fn check(group: &Group<'_>) {
+pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>]) {
     for &call in &group.calls {
         match &call.result {
             Seen::Lag(lag) => require!(
@@ -16,14 +16,7 @@ pub(super) fn check(group: &Group<'_>) {
                 "the lag omits a record",
                 call
             ),
-            Seen::Unacked(listed) => require!(
-                group.is_lossy()
-                    || backlog(group, call.span)
-                        .iter()
-                        .all(|it| listed.contains(it)),
-                "for_each_unacked omits a record",
-                call
-            ),
+            Seen::Unacked(listed) => check_unacked(group, groups, call, listed),
             Seen::Closed(closed) if closed.drained.contains(&group.index) => {
                 check_close(group, call);
             }
@@ -44,6 +37,31 @@ fn backlog(group: &Group<'_>, span: Span) -> BTreeSet<Position> {
 
     let unsettled = group.unsettled(span).filter(is_appended);
     unsettled.map(|delivery| delivery.position).collect()
+}
+
+/// `for_each_unacked` visits the whole backlog, except the records that are withheld at that time.
+fn check_unacked(group: &Group<'_>, groups: &[Group<'_>], call: &Call, listed: &[Position]) {
+    if group.is_lossy() {
+        return;
+    }
+
+    // A withheld record reaches the group after all if an upstream group goes back to it.
+    let may_be_replayed_upstream = |position: Position| {
+        let upstream = group.settings.after.iter().map(|&index| &groups[index]);
+        let mut seeks = upstream.flat_map(|upstream| upstream.seeks(position.partition));
+
+        seeks.any(|(span, target)| target <= position.offset && !span.precedes(call.span))
+    };
+
+    let omitted = backlog(group, call.span)
+        .into_iter()
+        .find(|&position| !listed.contains(&position) && !may_be_replayed_upstream(position));
+    require!(
+        omitted.is_none(),
+        "for_each_unacked omits a record",
+        call,
+        omitted
+    );
 }
 
 /// A close has reported that the group has settled every record.

@@ -2,7 +2,9 @@
 
 use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
-use ringlog::{Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, TopicConfig};
+use ringlog::{
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, StartAt, TopicConfig,
+};
 
 use crate::support::{TestResult, each_driver_and_order, secs};
 
@@ -100,6 +102,23 @@ fn filtered_and_withheld_records_are_not_visited() -> TestResult {
 
     stage.delete()?;
     assert!(matches!(stage.for_each_unacked(|_| ()), Err(Error::Closed)));
+    Ok(())
+}
+
+#[test]
+fn withheld_record_is_visited_once_its_upstream_group_has_gone_back() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new().retention(RetentionPolicy::Recent))?;
+    let upstream = topic.group("upstream", GroupConfig::earliest())?;
+    let stage = topic.group("stage", GroupConfig::earliest().after(["upstream"]))?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    upstream.consumer("m")?.recv(2)?.ack()?;
+    upstream.seek(0, StartAt::Latest)?;
+    assert_eq!(unacked(&stage), [0, 1]);
+
+    upstream.seek(0, StartAt::Offset(2))?;
+    assert_eq!(unacked(&stage), [0, 1, 2]);
     Ok(())
 }
 
