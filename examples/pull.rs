@@ -5,12 +5,18 @@
 use std::thread;
 use std::time::Duration;
 
-use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
+use ringlog::{Broker, Consumer, GroupConfig, RecvError, TopicConfig};
 
 /// Adds up the consumer's records until the topic has ended and its backlog is settled.
 fn add_up(mut consumer: Consumer<u64>) -> anyhow::Result<u64> {
     let mut sum = 0;
-    while let Ok(batch) = consumer.recv(64) {
+    loop {
+        let batch = match consumer.recv(64) {
+            Ok(batch) => batch,
+            Err(RecvError::Closed) => break,
+            Err(error) => return Err(error.into()),
+        };
+
         // The records are borrowed from the topic. Dropping the batch without an ack would nack it.
         sum += batch.iter().map(|record| *record).sum::<u64>();
         batch.ack()?;

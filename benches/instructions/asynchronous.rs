@@ -39,6 +39,7 @@ pub(crate) fn stream(broker: &Broker) -> Result<u64> {
         let mut deliveries = consumer.into_stream();
 
         while let Some(delivery) = deliveries.next().await {
+            let delivery = delivery.unwrap();
             checker.receive(delivery.value());
             delivery.ack().unwrap();
         }
@@ -101,6 +102,7 @@ pub(crate) fn stream_on_backlog(broker: &Broker) -> Result<u64> {
         let mut deliveries = consumer.into_stream();
 
         while let Some(delivery) = deliveries.next().await {
+            let delivery = delivery.unwrap();
             black_box(delivery.value().id);
             delivery.ack().unwrap();
         }

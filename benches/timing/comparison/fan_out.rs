@@ -50,6 +50,7 @@ pub(crate) fn ringlog(setup: &Setup, limit: Limit) -> Sample {
         async move {
             let mut verifier = Verifier::new(1);
             while let Some(delivery) = deliveries.next().await {
+                let delivery = delivery.unwrap();
                 verifier.check(&delivery);
                 delivery.ack().unwrap();
                 progress.count_delivery();

@@ -193,6 +193,7 @@ pub(crate) async fn recv_async(mut consumer: Consumer<Payload>) -> Verifier {
 pub(crate) async fn stream(consumer: Consumer<Payload>) -> Verifier {
     let (mut deliveries, mut verifier) = (consumer.into_stream(), Verifier::new(1));
     while let Some(delivery) = deliveries.next().await {
+        let delivery = delivery.unwrap();
         verifier.check(&delivery);
         delivery.ack().unwrap();
     }

@@ -82,6 +82,7 @@ pub(crate) fn streams_of_producer(clients: u64) -> f64 {
         let mut deliveries = consumer.into_stream();
 
         while let Some(delivery) = deliveries.next().await {
+            let delivery = delivery.unwrap();
             sink.write(**delivery);
             delivery.ack().unwrap();
         }

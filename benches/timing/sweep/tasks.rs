@@ -63,6 +63,7 @@ async fn receive_stream(consumer: Consumer<u64>, sum: Sum) {
     let mut deliveries = consumer.into_stream();
 
     while let Some(delivery) = deliveries.next().await {
+        let delivery = delivery.unwrap();
         sum.add(**delivery);
         delivery.ack().unwrap();
     }
