@@ -502,6 +502,7 @@ fn stream_delivers() {
                 group
                     .consumer(name)?
                     .into_stream()
+                    .map(Result::unwrap)
                     .for_each(move |delivery| {
                         let result = handler(delivery.as_record());
                         async { delivery.settle(result).unwrap() }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::TryStreamExt;
 use ringlog::stats::PartitionStatus;
 use ringlog::{
     Broker, Consumer, DeliveryOrder, Error, Failure, GroupConfig, RetryPolicy, TopicConfig,
@@ -263,8 +263,9 @@ fn run_succeeds_if_a_close_leaves_a_remote_backlog() {
 #[test]
 fn stream_succeeds_if_a_close_leaves_a_remote_backlog() {
     check_close_during_retry(async |consumer| {
-        let mut deliveries = consumer.into_stream();
-        assert!(deliveries.next().await.is_none());
-        deliveries.error().cloned().map_or(Ok(()), Err)
+        let deliveries = consumer.into_stream();
+        deliveries
+            .try_for_each(async |delivery| panic!("{delivery:?}"))
+            .await
     });
 }

@@ -308,7 +308,7 @@ fn run_and_a_stream_allocate_nothing_for_a_record() {
             let mut polls = [Poll::Pending, Poll::Ready(Ok(()))].into_iter();
             std::future::poll_fn(move |_| polls.next().unwrap())
         };
-        let deliveries = stream.into_stream();
+        let deliveries = stream.into_stream().map(Result::unwrap);
         let mut tasks = [
             ready.run(1, async |_| Ok(())).map(drop).boxed(),
             waiting.run(1, wait_once).map(drop).boxed(),

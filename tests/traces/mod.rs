@@ -79,6 +79,7 @@ fn pull(_: &Simulator, group: &Group<Job>, mut handler: Handler) -> TestResult {
 fn stream(_: &Simulator, group: &Group<Job>, mut handler: Handler) -> TestResult {
     let mut deliveries = group.consumer("m")?.into_stream();
     while let Some(Some(job)) = deliveries.next().now_or_never() {
+        let job = job?;
         let result = job.span().in_scope(|| handler(job.as_record()));
         job.settle(result)?;
     }

@@ -158,7 +158,7 @@ fn receive_of_zero_records_fails_and_acquires_nothing() -> TestResult {
         consumer.recv_timeout(0, WATCHDOG).err(),
         futures::executor::block_on(consumer.recv_async(0)).err(),
     ];
-    assert_eq!(errors, [Some(RecvError::ZeroMax); 4]);
+    assert_eq!(errors, [const { Some(RecvError::ZeroMax) }; 4]);
 
     assert_eq!(consume(&mut consumer), [7]);
     Ok(())

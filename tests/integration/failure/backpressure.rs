@@ -408,7 +408,7 @@ mod leases {
             3,
         )?;
         let output = group.output(&target)?;
-        let deliveries = group.consumer("m")?.into_stream();
+        let deliveries = group.consumer("m")?.into_stream().map(Result::unwrap);
 
         simulate(&simulator, async move {
             let forward = async |delivery: ringlog::Delivery<u64>| {
@@ -741,7 +741,11 @@ mod shutdown {
         let (target, recorder) = recorded_topic(&broker)?;
         let group = source(&broker, strict(), 15)?;
         let output = group.output(&target)?;
-        let mut chunks = group.consumer("m")?.into_stream().ready_chunks(10);
+        let mut chunks = group
+            .consumer("m")?
+            .into_stream()
+            .map(Result::unwrap)
+            .ready_chunks(10);
 
         let forward = async move {
             while let Some(chunk) = chunks.next().await {
@@ -766,7 +770,7 @@ mod shutdown {
         let mut sink = target.consumer(GroupConfig::earliest())?;
         let group = source(&broker, strict(), 1)?;
         let output = group.output(&target)?;
-        let mut deliveries = group.consumer("m")?.into_stream();
+        let mut deliveries = group.consumer("m")?.into_stream().map(Result::unwrap);
 
         futures::executor::block_on(async {
             let delivery = deliveries.next().await.unwrap();

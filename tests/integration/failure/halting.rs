@@ -602,7 +602,11 @@ fn close_ends_the_stream_of_a_stage_behind_a_halt() -> TestResult {
     let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
     topic.publish_batch(&mut (0..5).collect())?;
 
-    let chunks = stage.consumer("m")?.into_stream().ready_chunks(100);
+    let chunks = stage
+        .consumer("m")?
+        .into_stream()
+        .map(Result::unwrap)
+        .ready_chunks(100);
     let reader = thread::spawn(move || {
         block_on(chunks.for_each(async |chunk| {
             for delivery in chunk {

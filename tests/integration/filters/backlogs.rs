@@ -113,7 +113,11 @@ fn poll_ready_yields() {
 #[test]
 fn stream_yields() {
     each_backlog(|backlog| {
-        let mut stream = backlog.group.consumer("m")?.into_stream();
+        let mut stream = backlog
+            .group
+            .consumer("m")?
+            .into_stream()
+            .map(Result::unwrap);
         let delivery = backlog.complete(|cx| stream.poll_next_unpin(cx)).unwrap();
         assert_eq!(*delivery.value(), LAST);
         Ok(())

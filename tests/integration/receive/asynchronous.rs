@@ -125,7 +125,8 @@ mod publishing {
         ));
         let stream = group_with(&topic, DeliveryOrder::Partition)
             .consumer("m")?
-            .into_stream();
+            .into_stream()
+            .map(Result::unwrap);
         let receive = stream.take(30).map(|delivery| {
             assert_eq!(topic.partition_for(&delivery), Some(delivery.partition()));
             let (value, receipt) = delivery.into_parts();
@@ -452,6 +453,7 @@ mod scheduling {
             let mut task = match driver {
                 "stream" => consumer
                     .into_stream()
+                    .map(Result::unwrap)
                     .for_each(async |d| d.ack().unwrap())
                     .boxed(),
                 "run" => consumer
@@ -602,7 +604,11 @@ mod stream {
         let topic = keyed_topic(&broker);
         let (group, delivered) = (group_with(&topic, order), RefCell::new(Vec::new()));
         topic.publish_batch(&mut (0..8).collect()).unwrap();
-        let deliveries = group.consumer("m").unwrap().into_stream();
+        let deliveries = group
+            .consumer("m")
+            .unwrap()
+            .into_stream()
+            .map(Result::unwrap);
         let process = deliveries.for_each_concurrent(None, async |delivery| {
             let value = *delivery.value();
             let is_first = !delivered.borrow().contains(&value);
@@ -645,7 +651,7 @@ mod stream {
             let topic = keyed_topic(&broker);
             let group = group_with(&topic, order);
             topic.publish_batch(&mut vec![1, 2, 3])?;
-            let deliveries = group.consumer("m")?.into_stream();
+            let deliveries = group.consumer("m")?.into_stream().map(Result::unwrap);
             let process = deliveries.for_each_concurrent(2, async |job| {
                 let _ = timeout(secs(5), async {
                     sleep(if *job.value() == 2 { secs(6) } else { secs(1) }).await;
@@ -674,7 +680,8 @@ mod stream {
         let mut stream = group
             .consumer("first")?
             .with_cancellation(token.clone())
-            .into_stream();
+            .into_stream()
+            .map(Result::unwrap);
         let mut successor = group.consumer("second")?;
         let (one, two) = (
             stream.next().await.unwrap(),
@@ -710,7 +717,7 @@ mod stream {
         let topic = broker.create_topic("t", TopicConfig::new())?;
         let group = topic.group("g", GroupConfig::earliest())?;
         topic.publish_batch(&mut vec![PanicOnClone(true), PanicOnClone(false)])?;
-        let mut stream = group.consumer("m")?.into_stream();
+        let mut stream = group.consumer("m")?.into_stream().map(Result::unwrap);
         assert_eq!(finish(stream.next()).await.unwrap().offset(), 1);
         assert_eq!(
             group.dead_letters(None, usize::MAX).unwrap()[0].kind(),
@@ -730,7 +737,8 @@ mod stream {
         let topic = broker.create_topic("t", config)?;
         let mut stream = group_with(&topic, DeliveryOrder::Partition)
             .consumer("m")?
-            .into_stream();
+            .into_stream()
+            .map(Result::unwrap);
         topic.publish_to(1, 6)?;
         topic.publish_to(1, 7)?;
         let delivery = stream.next().await.unwrap();
@@ -747,7 +755,13 @@ mod stream {
         let topic = keyed_topic(&broker);
         let group = topic.group("g", GroupConfig::earliest().lease(secs(2)))?;
         topic.publish(7)?;
-        let delivery = group.consumer("m")?.into_stream().next().await.unwrap();
+        let delivery = group
+            .consumer("m")?
+            .into_stream()
+            .map(Result::unwrap)
+            .next()
+            .await
+            .unwrap();
         delivery.extend_lease(secs(10))?;
         sleep(secs(9)).await;
         Ok(delivery.ack()?)
@@ -1061,13 +1075,15 @@ mod stages {
         }));
         match driver {
             "stream" => {
-                _ = tokio::spawn(stage.into_stream().for_each(move |delivery| {
-                    let output = output.clone();
-                    async move {
-                        output.publish_async(*delivery.value()).await.unwrap();
-                        delivery.ack().unwrap();
-                    }
-                }))
+                _ = tokio::spawn(stage.into_stream().map(Result::unwrap).for_each(
+                    move |delivery| {
+                        let output = output.clone();
+                        async move {
+                            output.publish_async(*delivery.value()).await.unwrap();
+                            delivery.ack().unwrap();
+                        }
+                    },
+                ))
             }
             "run" => {
                 _ = tokio::spawn(stage.run(8, move |record| {
@@ -1108,7 +1124,13 @@ mod stages {
             let group = group_with(&from, DeliveryOrder::Partition);
             let output = group.output(&to)?;
             from.publish(7)?;
-            let delivery = group.consumer("m")?.into_stream().next().await.unwrap();
+            let delivery = group
+                .consumer("m")?
+                .into_stream()
+                .map(Result::unwrap)
+                .next()
+                .await
+                .unwrap();
             let forward = async {
                 sleep(secs(1)).await;
                 output.publish_async(7).await.unwrap();

@@ -176,8 +176,9 @@ const DRIVERS: [RunToEnd; 3] = [
     |consumer| consumer.run(1, async |_| Ok(())).now_or_never().unwrap(),
     |consumer| {
         let mut deliveries = consumer.into_stream();
-        assert!(deliveries.next().now_or_never().unwrap().is_none());
-        deliveries.error().cloned().map_or(Ok(()), Err)
+        let last = deliveries.next().now_or_never().unwrap();
+        assert!(last.transpose()?.is_none());
+        Ok(())
     },
 ];
 
@@ -638,7 +639,7 @@ fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
     topic.finish();
     simulator.run_until_idle();
 
-    let delivery = stream.next().now_or_never().flatten().unwrap();
+    let delivery = stream.next().now_or_never().flatten().unwrap()?;
     assert_eq!(*delivery.value(), 1);
     delivery.ack()?;
     futures::executor::block_on(run)?;

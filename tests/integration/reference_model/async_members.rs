@@ -133,7 +133,7 @@ async fn consume(mut consumer: Consumer<Payload>, spec: MemberSpec, mut handler:
         }
         Driver::Stream => {
             let mut deliveries = consumer.into_stream();
-            while let Some(delivery) = deliveries.next().await {
+            while let Some(Ok(delivery)) = deliveries.next().await {
                 let result = handler.call(&[delivery.as_record()]).await;
                 let _ = delivery.settle(result);
             }

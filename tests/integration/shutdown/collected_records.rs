@@ -1,5 +1,6 @@
 //! Consumers that hold several unsettled records while the broker closes.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +71,10 @@ async fn close_drains_a_stream_of_ready_chunks() -> TestResult {
 
             let mut tasks = Vec::new();
             for member in 0..members {
-                let deliveries = group.consumer(format!("m{member}"))?.into_stream();
+                let deliveries = group
+                    .consumer(format!("m{member}"))?
+                    .into_stream()
+                    .map(Result::unwrap);
                 tasks.push(ack_chunks(deliveries.ready_chunks(100)));
             }
             topic.publish_batch(&mut (0..150).collect())?;
@@ -90,7 +94,11 @@ async fn ready_chunks_are_forwarded_through_outputs_during_a_close() -> TestResu
 
     let readers = source.group("g", GroupConfig::earliest())?;
     let output = readers.output(&middle)?;
-    let mut chunks = readers.consumer("m")?.into_stream().ready_chunks(100);
+    let mut chunks = readers
+        .consumer("m")?
+        .into_stream()
+        .map(Result::unwrap)
+        .ready_chunks(100);
     tokio::spawn(async move {
         while let Some(chunk) = chunks.next().await {
             for delivery in chunk {
@@ -108,7 +116,7 @@ async fn ready_chunks_are_forwarded_through_outputs_during_a_close() -> TestResu
     }));
 
     let consumer = sink.group("g", GroupConfig::earliest())?.consumer("m")?;
-    let task = ack_chunks(consumer.into_stream().ready_chunks(100));
+    let task = ack_chunks(consumer.into_stream().map(Result::unwrap).ready_chunks(100));
     sink.publish(1000)?;
     source.publish_batch(&mut (0..150).collect())?;
     close_at_once(&broker).await;
@@ -125,7 +133,13 @@ async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestR
         .group("first", GroupConfig::earliest())?
         .consumer("m")?;
     let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
-    let task = ack_chunks(stage.consumer("m")?.into_stream().ready_chunks(100));
+    let task = ack_chunks(
+        stage
+            .consumer("m")?
+            .into_stream()
+            .map(Result::unwrap)
+            .ready_chunks(100),
+    );
 
     topic.publish_batch(&mut vec![0, 1])?;
     upstream.try_recv(1)?.ack()?;
@@ -262,6 +276,7 @@ async fn close_waits_for_a_stream_whose_next_record_needs_a_slow_ack() -> TestRe
         group
             .consumer("m")?
             .into_stream()
+            .map(Result::unwrap)
             .for_each_concurrent(8, async |delivery| {
                 sleep(secs(11)).await;
                 delivery.ack().unwrap();
@@ -280,7 +295,13 @@ async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
-        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
+        let task = ack_chunks(
+            group
+                .consumer("m")?
+                .into_stream()
+                .map(Result::unwrap)
+                .chunks(100),
+        );
         topic.publish_batch(&mut (0..150).collect())?;
 
         let start = Instant::now();
@@ -307,7 +328,13 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
         let group = topic.group("g", config)?;
-        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
+        let task = ack_chunks(
+            group
+                .consumer("m")?
+                .into_stream()
+                .map(Result::unwrap)
+                .chunks(100),
+        );
         topic.publish_batch(&mut vec![0, 1, 0])?;
 
         let start = Instant::now();
@@ -342,21 +369,16 @@ async fn error_of_a_stream_that_outlasts_the_close_counts_only_undelivered_recor
         topic.publish_to(0, 0)?;
         topic.publish_to(partitions - 1, 1)?;
         topic.publish_to(0, 0)?;
-        let collected = [first.next().await.unwrap(), second.next().await.unwrap()];
+        let collected = [first.next().await.unwrap()?, second.next().await.unwrap()?];
 
-        let (closed, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
-            let ends = tokio::join!(first.next(), second.next());
-            assert!(matches!(ends, (None, None)));
-        });
+        let close = broker.close_timeout_async(secs(60));
+        let (closed, first_end, second_end) = tokio::join!(close, first.next(), second.next());
         let report = closed.into_report();
 
         assert_eq!(report.unacked(), 3);
         collected.into_iter().try_for_each(Delivery::ack)?;
-        for error in [first.error(), second.error()] {
-            assert!(
-                matches!(error, Some(Error::Incomplete { unacked: 1, .. })),
-                "{error:?}"
-            );
+        for end in [first_end, second_end] {
+            assert_matches!(end, Some(Err(Error::Incomplete { unacked: 1, .. })));
         }
     }
     Ok(())

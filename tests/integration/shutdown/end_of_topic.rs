@@ -305,10 +305,11 @@ const LOOPS: [(&str, Loop); 4] = [
     ("stream", |consumer, handler| {
         let mut deliveries = consumer.into_stream();
         while let Some(delivery) = deliveries.next().now_or_never().expect("no record waits") {
+            let delivery = delivery?;
             let result = handler(delivery.as_record());
             delivery.settle(result)?;
         }
-        deliveries.error().cloned().map_or(Ok(()), Err)
+        Ok(())
     }),
     ("recv", |mut consumer, handler| {
         while let Ok(batch) = consumer.recv(1) {

@@ -65,6 +65,8 @@ fn delivery_that_is_dropped_during_a_close_is_retried() {
 
         let worker = async move {
             while let Some(job) = deliveries.next().await {
+                let job = job.unwrap();
+
                 // A timeout around the job drops its delivery.
                 let times_out = *job.value() == 70 && job.attempt() == 1;
                 if !times_out {
@@ -161,7 +163,7 @@ fn close_while_processing(
 
     let mut running = Vec::new();
     while let Some(Some(job)) = deliveries.next().now_or_never() {
-        running.push(job);
+        running.push(job.unwrap());
     }
 
     // The close goes as far as it can without those jobs.

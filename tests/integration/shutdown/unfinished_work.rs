@@ -432,8 +432,9 @@ fn run_and_stream_end_with_the_error_if_no_partition_can_advance() -> TestResult
     );
 
     let mut deliveries = group.consumer(member)?.into_stream();
+    let last = deliveries.next().now_or_never().flatten().unwrap();
+    assert_eq!(storage_kind(last.map(drop)), StorageErrorKind::Decode);
     assert!(deliveries.next().now_or_never().unwrap().is_none());
-    assert!(matches!(deliveries.error(), Some(Error::Storage(_))));
     Ok(())
 }
 

@@ -240,7 +240,7 @@ async fn concurrent_calls_of_a_stream_keep_their_leases_through_an_output() -> T
 
     let group = source.group("g", strict(DeliveryOrder::Shared).lease(secs(1)))?;
     let output = group.output(&target)?;
-    let deliveries = group.consumer("m")?.into_stream();
+    let deliveries = group.consumer("m")?.into_stream().map(Result::unwrap);
     source.publish_batch(&mut (0..10).collect())?;
 
     let forward = deliveries.for_each_concurrent(4, async |delivery| {

@@ -561,7 +561,7 @@ async fn consume_async(
         }
         Driver::Stream => {
             let mut deliveries = consumer.into_stream();
-            while let Some(delivery) = deliveries.next().await {
+            while let Some(Ok(delivery)) = deliveries.next().await {
                 let result = handler(delivery.as_record());
                 delivery.settle(result).unwrap();
             }

@@ -183,13 +183,13 @@ fn consume(consumer: Consumer<Id>, kind: MemberKind, handler: &Handler, token: &
 }
 
 fn read_stream(consumer: Consumer<Id>, handler: &Handler) -> Result<(), Error> {
-    let mut stream = consumer.into_stream();
-    for delivery in block_on_stream(&mut stream) {
+    for delivery in block_on_stream(consumer.into_stream()) {
+        let delivery = delivery?;
         let result = handler.handle(delivery.as_record());
         assert_settled_or_fenced(delivery.settle(result));
     }
 
-    stream.error().cloned().map_or(Ok(()), Err)
+    Ok(())
 }
 
 fn receive(
