@@ -109,7 +109,9 @@ impl Chooser {
             // A worker with one level is never charged, because its fast path bypasses the scan.
             Self::ByWeight(levels) if result.is_ok() && readers.len() > 1 => {
                 let offsets = &readers[index].delivery.offsets;
-                levels.charge(offsets.end - offsets.start);
+
+                // Ticks that were free could starve the lower levels.
+                levels.charge((offsets.end - offsets.start).max(1));
             }
             Self::ByWeight(_) => {}
 

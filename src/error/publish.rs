@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::halt::Halt;
 use super::refusal::{self, Backpressure};
-use super::status::PartitionStatus;
+use super::status::{PartitionStatus, WAITS_FOR_RECEIPTS};
 use super::storage::{StorageError, StorageErrorKind};
 use crate::position::Position;
 
@@ -102,6 +102,9 @@ pub enum PublishErrorKind {
         /// that caused it. A call that may not wait, such as `try_publish`, has only the `reason`,
         /// because it must not allocate.
         halt: Option<Box<Halt>>,
+        /// Whether the gating group [waits for receipts](crate::stats::Diagnosis::waits_for_receipts). A
+        /// call that may not wait does not find that out, because it must not take a lock.
+        waits_for_receipts: bool,
         #[doc(hidden)]
         source: Backpressure,
     },
@@ -271,6 +274,7 @@ impl fmt::Display for PublishErrorKind {
                 gating_group,
                 reason,
                 halt,
+                waits_for_receipts,
                 ..
             } => {
                 if *is_byte_limit {
@@ -291,6 +295,12 @@ impl fmt::Display for PublishErrorKind {
                     (Some(group), Some(reason @ PartitionStatus::Halted)) => {
                         write!(f, " because of group `{group}`: {reason} ")?;
                         f.write_str("(its stats and the report of a close have the error)")
+                    }
+                    (Some(group), Some(reason)) if *waits_for_receipts => {
+                        write!(
+                            f,
+                            " because of group `{group}`: {reason}, and {WAITS_FOR_RECEIPTS}"
+                        )
                     }
                     (Some(group), Some(reason)) => {
                         write!(f, " because of group `{group}`: {reason}")

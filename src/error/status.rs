@@ -42,6 +42,10 @@ pub enum PartitionStatus {
     NotOwned,
 }
 
+/// The end of a message about a group whose consumer waits for its own receipts.
+pub(crate) const WAITS_FOR_RECEIPTS: &str = "its consumer waits for its own receipts (settle those \
+    before the next receive, or hold fewer records than `max_in_flight` and the topic's capacity)";
+
 impl PartitionStatus {
     /// Converts the result of `status as u8` back.
     pub(crate) fn from_index(index: u8) -> Self {

@@ -74,6 +74,8 @@ impl GroupState {
             diagnosis.retry_blocking = Some(RetryBlocking::Upstream);
         }
 
+        diagnosis.waits_for_receipts = view.waits_for_receipts();
+
         let members = self.membership.members();
         let member = members.iter().find(|member| Some(member.id) == member_id);
         diagnosis.member = member.map(|member| member.name.clone());

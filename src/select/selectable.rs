@@ -26,13 +26,14 @@ mod sealed {
     use std::task::{Poll, Waker};
 
     use crate::driver::consumer::Consumer;
+    use crate::error::RecvError;
     use crate::time::Clock;
     use crate::wait::{CancellationToken, WaitStrategy};
 
     /// The private methods of [`Consumer`] that a `Select` needs.
     pub trait Sealed {
-        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
-        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>>;
+        fn poll_has_records(&mut self, waker: &Waker) -> Poll<Result<(), RecvError>>;
+        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<Result<(), RecvError>>>;
         fn is_waiting_in_select(&self, waker: &Waker) -> bool;
         fn clock(&self) -> Arc<dyn Clock>;
         fn strategy(&self) -> WaitStrategy;
@@ -40,11 +41,11 @@ mod sealed {
     }
 
     impl<T: Send + Sync + 'static> Sealed for Consumer<T> {
-        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
+        fn poll_has_records(&mut self, waker: &Waker) -> Poll<Result<(), RecvError>> {
             Consumer::poll_has_records(self, waker)
         }
 
-        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>> {
+        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<Result<(), RecvError>>> {
             Consumer::poll_one_step(self, waker)
         }
 

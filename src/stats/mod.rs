@@ -43,6 +43,7 @@ pub use redrive::{RedriveRefusal, RedriveReport};
 pub use waiting::{Limit, Retry, RetryBlocking};
 
 use crate::error::StorageError;
+use crate::error::status::WAITS_FOR_RECEIPTS;
 use crate::time::Timestamp;
 
 /// A broker's lifecycle state.
@@ -119,6 +120,11 @@ pub struct Diagnosis {
     pub storage_error: Option<StorageError>,
     /// Set if a limit keeps new records or due retries from being delivered.
     pub limit: Option<Limit>,
+    /// Whether a consumer asks for records, but can get none until its caller has settled the
+    /// [receipt](crate::Receipt) of the oldest one. That is normal if other threads are working on the
+    /// receipts. A caller that settles them only after its next receive is waiting for itself.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub waits_for_receipts: bool,
     /// The number of records in the retry queue.
     pub waiting: u64,
     /// In key order, the number of keys that those records have, or that failing redriven records have.
@@ -157,6 +163,9 @@ impl fmt::Display for Diagnosis {
 
         if let Some(limit) = self.limit {
             write!(f, "; {limit}")?;
+        }
+        if self.waits_for_receipts {
+            write!(f, "; {WAITS_FOR_RECEIPTS}")?;
         }
         if let Some(blocking) = self.retry_blocking {
             write!(f, "; {blocking}")?;

@@ -41,6 +41,13 @@ pub(crate) struct Eligible {
     pub(crate) next_due: Timestamp,
 }
 
+/// The new records that the next delivery could have, if the log had them all.
+pub(crate) struct NextBatch {
+    pub(crate) offsets: Range<u64>,
+    /// When the next retry is due, or `Timestamp::MAX`.
+    pub(crate) retry_due: Timestamp,
+}
+
 impl Eligible {
     #[inline]
     pub(super) fn new(offsets: Range<u64>, room: u64) -> Self {
@@ -57,13 +64,14 @@ impl Eligible {
         spans: &Spans,
         config: &WindowConfig,
         holds_postponed: bool,
+        rejected_end: u64,
         room: u64,
         now: Timestamp,
     ) -> Self {
         let only_new = Self::new(spans.next()..spans.next(), room);
 
         if spans.has(Class::Pending) {
-            only_new.with_pending_spans(spans, config, holds_postponed, now)
+            only_new.with_pending_spans(spans, config, holds_postponed, rejected_end, now)
         } else {
             only_new
         }
@@ -75,6 +83,7 @@ impl Eligible {
         spans: &Spans,
         config: &WindowConfig,
         holds_postponed: bool,
+        rejected_end: u64,
         now: Timestamp,
     ) -> Self {
         let assigns_blame = config.retry.max_attempts().is_some() || config.halts_on_failure;
@@ -95,12 +104,14 @@ impl Eligible {
                 break;
             }
 
-            // A record that has failed and could be exhausted or halt is delivered alone, so that
-            // its failure is not blamed on the records beside it. So is a deferred record: its batch
-            // might never succeed, if the batch's output exceeds the capacity of a topic.
-            let is_alone =
-                (assigns_blame && span.attempts > 0) || span.deferral == Deferral::Backpressure;
             let first = span.offsets.start;
+
+            // A record that has failed and could be exhausted, be rejected or halt is delivered alone,
+            // so that its failure is not blamed on the records beside it. So is a deferred record: its
+            // batch might never succeed, if the batch's output exceeds the capacity of a topic.
+            let may_be_blamed = assigns_blame || first < rejected_end;
+            let is_alone =
+                (may_be_blamed && span.attempts > 0) || span.deferral == Deferral::Backpressure;
 
             if let Some(offsets) = &mut found {
                 if is_alone || first != offsets.end {

@@ -4,7 +4,7 @@
 //! through one for each partition. In shared and key order every member reads every partition, or
 //! its fixed ones. In partition order each partition has one owner.
 //!
-//! A rebalance is cooperative. It only changes which member may acquire from a partition; the
+//! A [`rebalance`] is cooperative. It only changes which member may acquire from a partition; the
 //! window then holds the new member back until the old one has settled what it has. Partitions that
 //! do not move are not interrupted.
 //!
@@ -24,10 +24,11 @@ mod plan;
 mod poll_checks;
 mod poll_deadline;
 mod polls;
+mod rebalance;
 mod state;
 mod worker;
 
-pub(crate) use coordinator::{IfHalted, Membership, WorkerEnd};
+pub(crate) use coordinator::{Division, IfHalted, Membership, WorkerEnd};
 pub(crate) use member::{Member, MemberKind};
 pub(crate) use polls::Polls;
 pub(crate) use state::ClosePhase;

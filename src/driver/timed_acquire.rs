@@ -1,0 +1,224 @@
+//! Acquiring for a member that has a [timer](super::timer).
+//!
+//! # Waking a member that lingers
+//!
+//! It waits for the last record of a full batch as it would for any record, and its sleep ends at the
+//! linger's deadline. These events also end the linger. Each changes its state first, and then wakes
+//! the member through a fence, so the acquire that follows sees that state.
+//!
+//! | Event | Wake-up |
+//! |---|---|
+//! | The topic ends, the group is deleted, or a record returns | The change of the window |
+//! | A close or an `unsubscribe` begins | `Membership::wake_workers` |
+//! | An upstream group halts | The one that [stages](super::wakeups#stages) get |
+//! | The consumer's token is cancelled | The token |
+
+use super::no_records::NoRecords;
+use super::partition_reader::PartitionReader;
+use super::timer::{Linger, Ticks, Timer};
+use crate::delivery::wake_on::WakeOn;
+use crate::delivery::window::NextBatch;
+use crate::time::Timestamp;
+use crate::wait::Sleep;
+
+impl PartitionReader {
+    /// Does what [`acquire`](Self::acquire) does, for a reader that has `timer`.
+    pub(super) fn acquire_with_timer(
+        &mut self,
+        timer: &mut Timer,
+        max: u64,
+        scan_budget: u64,
+    ) -> Result<(), NoRecords> {
+        let is_cancelled = timer.is_cancelled();
+        let now = self.group.runtime().clock.now();
+
+        let linger = timer.linger.as_mut().filter(|_| !is_cancelled);
+        let Some(ticks) = timer.ticks.as_mut().filter(|_| !is_cancelled) else {
+            return self.acquire_after_linger(linger, max, scan_budget, now);
+        };
+
+        if now >= ticks.due && !self.may_tick() {
+            ticks.advance(now);
+        }
+        let is_due = now >= ticks.due;
+        if is_due && !ticks.was_last {
+            return self.acquire_tick(ticks, max, now);
+        }
+
+        match self.acquire_after_linger(linger, max, scan_budget, now) {
+            Ok(()) => {
+                ticks.was_last = false;
+                Ok(())
+            }
+            Err(NoRecords::Empty(_)) if is_due => self.acquire_tick(ticks, max, now),
+            Err(NoRecords::Empty(sleep)) => {
+                Err(NoRecords::Empty(sleep.earlier(Sleep::until(ticks.due))))
+            }
+            Err(reason) => Err(reason),
+        }
+    }
+}
+
+/// Ticks.
+impl PartitionReader {
+    fn may_tick(&self) -> bool {
+        let view = self.view();
+        let is_stopped = self.group.runtime().shutdown.is_closing()
+            || self.group.is_paused()
+            || self.group.deleted.is_cancelled()
+            || view.may_be_at_halt()
+            || view.storage_error().is_some();
+
+        // Only a sealed partition can be finished, and asking an open one would take its lock.
+        let is_finished = self.log.ring().is_sealed() && view.is_finished();
+        !is_stopped && !is_finished
+    }
+
+    /// Makes the tick that is due the current batch, unless the caller only checks for one.
+    fn acquire_tick(
+        &mut self,
+        ticks: &mut Ticks,
+        max: u64,
+        now: Timestamp,
+    ) -> Result<(), NoRecords> {
+        if max == 0 {
+            return Err(NoRecords::Ready);
+        }
+
+        ticks.advance(now);
+        ticks.was_last = true;
+
+        self.end_borrow_and_drop_copies();
+        self.member.gap = 0;
+        self.on_fast_path = false;
+        self.delivery.open_tick(self.cursor.committed());
+        Ok(())
+    }
+}
+
+/// Lingering.
+impl PartitionReader {
+    fn acquire_after_linger(
+        &mut self,
+        linger: Option<&mut Linger>,
+        max: u64,
+        scan_budget: u64,
+        now: Timestamp,
+    ) -> Result<(), NoRecords> {
+        if let Some(linger) = linger.filter(|_| self.may_linger())
+            && let Some(next) = self.next_batch(scan_budget)?
+        {
+            self.wait_until_full(linger, next, max, now)?;
+        }
+
+        self.acquire_now(max, scan_budget)
+    }
+
+    /// Returns `false` if a thread waits for the member to finish, or a halt may keep its batch short.
+    fn may_linger(&self) -> bool {
+        let is_stopping = self.group.runtime().shutdown.is_closing()
+            || self.worker.member.unsubscribe_ends.get().is_some();
+
+        !is_stopping && !self.view().has_halt_ahead()
+    }
+
+    /// Returns the new records for which the group has room, or `None` if it has earlier ones to
+    /// deliver. Off the fast path, this fails as an acquire would if there is no record.
+    fn next_batch(&mut self, scan_budget: u64) -> Result<Option<NextBatch>, NoRecords> {
+        // A check for records would make a stage leave the fast path.
+        if self.member.permit().is_some()
+            && let Some(first) = self.cursor.next_fast_offset()
+        {
+            return Ok(Some(NextBatch {
+                offsets: first..u64::MAX,
+                retry_due: Timestamp::MAX,
+            }));
+        }
+
+        match self.acquire_now(0, scan_budget) {
+            Ok(()) | Err(NoRecords::Ready) => {}
+            Err(reason) => return Err(reason),
+        }
+
+        let next = self.cursor.inspect(|progress| progress.window.next_batch());
+
+        // Another member may have taken the record since the check.
+        match next {
+            Some(next) if self.available_end() <= next.offsets.start => Err(NoRecords::Unfinished),
+            next => Ok(next),
+        }
+    }
+
+    /// Fails while the `next` batch must wait for more records.
+    fn wait_until_full(
+        &mut self,
+        linger: &mut Linger,
+        next: NextBatch,
+        max: u64,
+        now: Timestamp,
+    ) -> Result<(), NoRecords> {
+        let first = next.offsets.start;
+        let full_end = self.full_end(&next, linger.wanted(max));
+
+        let mut end = self.available_end();
+        if end >= full_end && end > first && self.is_being_published(full_end - 1) {
+            end = full_end - 1;
+        }
+
+        if end <= first {
+            self.end_borrow_and_drop_copies();
+            return Err(self.wait_for(WakeOn::record(first)));
+        }
+
+        match linger.deadline(first..end, full_end, now) {
+            Some(due) if now < next.retry_due => Err(self.wait_for(WakeOn {
+                at: due.min(next.retry_due),
+                upstream_stop: true,
+                ..WakeOn::record(full_end - 1)
+            })),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the offset at which the `next` batch is full. It never lies beyond the records that the
+    /// topic and the group can hold, because those could not arrive.
+    fn full_end(&self, next: &NextBatch, wanted: u64) -> u64 {
+        let first = next.offsets.start;
+        let window = &self.group.settings.window;
+
+        let own_capacity = window.blocking_capacity().or(window.dropping_capacity());
+        let len = wanted
+            .min(self.prefetch())
+            .min(own_capacity.unwrap_or(u64::MAX));
+
+        // The records that are still in flight use up part of the ring.
+        let ring_end = self.cursor.sequence().offset() + self.log.ring().capacity();
+
+        let end = first.saturating_add(len).min(ring_end);
+        end.min(next.offsets.end).max(first + 1)
+    }
+
+    /// Returns the end of the records that count towards a batch.
+    fn available_end(&self) -> u64 {
+        let end = self.log.ring().end();
+
+        // A batch that is full on the server must not wait, because the buffer may have no room for
+        // the rest of it.
+        if self.log.is_remote() {
+            return end;
+        }
+        end.min(self.view().upstream().limit())
+    }
+
+    /// Returns `true` if a publisher has claimed `offset`, and has yet to write its record.
+    fn is_being_published(&mut self, offset: u64) -> bool {
+        // Whatever is upstream passes only published records.
+        if !self.view().upstream().is_empty() {
+            return false;
+        }
+
+        let count = self.reader.fetch(offset, 1);
+        self.end_borrow();
+        count == Some(0)
+    }
+}
