@@ -116,7 +116,9 @@ async fn all_groups_that_need_attention_are_counted() {
 
         topic.publish_batch(&mut vec![0; dead_letters]).unwrap();
         let batch = consumer.recv(dead_letters).unwrap();
-        batch.nack(Failure::reject("no")).unwrap();
+        for offset in batch.offsets() {
+            batch.settle(offset, Err(Failure::reject("no"))).unwrap();
+        }
     }
 
     let site = Site::new(&broker).await;

@@ -1,5 +1,6 @@
 //! Remote topics beside local ones, after a group is deleted, and at a close.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -217,8 +218,8 @@ fn close_reports_why_a_process_could_not_join() {
     });
 }
 
-/// Closes the broker while a record waits for a retry. `run_to_end` must then succeed, and the next
-/// process must find that record.
+/// Closes the broker while a record waits for a retry. `run_to_end` must then report that record, and
+/// the next process must find it.
 fn check_close_during_retry(run_to_end: impl AsyncFn(Consumer<Event>) -> Result<(), Error>) {
     for order in [
         DeliveryOrder::Partition,
@@ -239,7 +240,11 @@ fn check_close_during_retry(run_to_end: impl AsyncFn(Consumer<Event>) -> Result<
 
             broker.close_async().await?;
             let result = run_to_end(consumer).await;
-            assert!(result.is_ok(), "{result:?} in {order:?} order");
+            assert_matches!(
+                result,
+                Err(Error::Incomplete { unacked: 1, .. }),
+                "{order:?} order"
+            );
 
             let broker = connect(&server.url(), settings("b")).await?;
             let topic = open(&broker, keyed(1)).await?;
@@ -251,17 +256,17 @@ fn check_close_during_retry(run_to_end: impl AsyncFn(Consumer<Event>) -> Result<
 }
 
 #[test]
-fn for_each_succeeds_if_a_close_leaves_a_remote_backlog() {
+fn for_each_fails_if_a_close_leaves_a_remote_backlog() {
     check_close_during_retry(async |consumer| consumer.for_each(|_| Ok(())));
 }
 
 #[test]
-fn run_succeeds_if_a_close_leaves_a_remote_backlog() {
+fn run_fails_if_a_close_leaves_a_remote_backlog() {
     check_close_during_retry(async |consumer| consumer.run(1, async |_| Ok(())).await);
 }
 
 #[test]
-fn stream_succeeds_if_a_close_leaves_a_remote_backlog() {
+fn stream_fails_if_a_close_leaves_a_remote_backlog() {
     check_close_during_retry(async |consumer| {
         let deliveries = consumer.into_stream();
         deliveries

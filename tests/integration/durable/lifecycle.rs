@@ -1,5 +1,6 @@
 //! Creating, deleting and closing, also concurrently.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
@@ -294,7 +295,10 @@ fn settling_after_the_close_is_fenced() {
         );
         assert_eq!(batch.ack(), Err(SettleError::Fenced));
         assert!(consumer.ack_through(at(0, 3)).is_err());
-        assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
+        assert_matches!(
+            consumer.try_recv(1),
+            Err(RecvError::Incomplete { unacked: 4, .. })
+        );
 
         let mut unacked = Vec::new();
         group.for_each_unacked(|record| unacked.push(*record))?;

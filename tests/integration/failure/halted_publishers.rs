@@ -1,11 +1,13 @@
 //! A publish does not wait behind a halt.
 
+use std::assert_matches;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures::FutureExt;
 use ringlog::config::RetentionPolicy;
+use ringlog::future::OwnedRecord;
 use ringlog::stats::{Halt, PartitionStatus};
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -357,15 +359,18 @@ fn async_handler_halts_at_its_output_and_repeats_the_record_after_a_repair() -> 
     let output = &group.output(&case.topic)?;
     source.publish(7)?;
 
-    let mut run = pin!(group.consumer("m")?.run(1, |record| async move {
+    let forward = |record: OwnedRecord<u64>| async move {
         output.publish_async(*record).await?;
         Ok(())
-    }));
-    assert!(run.as_mut().now_or_never().is_none());
-    assert!(group.stats().halts[0].error.contains("damaged"));
+    };
+    assert_matches!(
+        group.consumer("m")?.run(1, forward).now_or_never(),
+        Some(Err(Error::Halted(halt))) if halt.group == "forward" && halt.error.contains("damaged")
+    );
 
     case.engine.dead_letter_now(at(0, 0))?;
     group.retry_now(at(0, 0))?;
+    let mut run = pin!(group.consumer("m")?.run(1, forward));
     assert!(run.as_mut().now_or_never().is_none());
     assert_eq!(consume(&mut case.engine.consumer("m")?), [7]);
     Ok(())

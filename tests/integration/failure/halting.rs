@@ -1,12 +1,13 @@
 //! Groups that halt at a failure.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::executor::block_on;
+use futures::executor::{block_on, block_on_stream};
 use ringlog::admin::{Admin, Health, StallCause};
 use ringlog::config::BrokerConfig;
 use ringlog::error::SettleError;
@@ -20,8 +21,8 @@ use ringlog::{
 
 use crate::support::tasks::{self, LOCAL_POOL};
 use crate::support::{
-    CAPACITIES, CloseResultExt, Fixture, TestResult, WATCHDOG, at, consume, dead_letter_ids,
-    each_driver, each_driver_on, invalid_field, millis, secs, wait_until,
+    CAPACITIES, CloseResultExt, Fixture, Member, TestResult, WATCHDOG, at, consume,
+    dead_letter_ids, each_driver, each_driver_on, invalid_field, millis, secs, wait_until,
 };
 
 mod pools;
@@ -247,11 +248,19 @@ fn check_resuming(resume: fn(&Group<u64>) -> TestResult, is_skipped: bool) {
 
         resume(&group)?;
         assert_eq!(halts(&group), []);
+
+        // A task has ended at the halt, whereas a handler and a caller of `try_recv` go on.
+        let mut stage_members = vec![stage_member];
+        if fixture.driver.is_async() {
+            fixture.join(&group, "m");
+            stage_members.push(fixture.join(&stage, "m"));
+        }
         fixture.publish(topic, end..10);
         fixture.advance(20);
 
         let expected = (0..10).filter(|&value| value != 2 || !is_skipped);
-        assert_eq!(stage_member.values(), Vec::from_iter(expected));
+        let values = stage_members.iter().flat_map(Member::values);
+        assert_eq!(Vec::from_iter(values), Vec::from_iter(expected));
         Ok(())
     });
 }
@@ -394,7 +403,7 @@ fn every_failure_that_uses_an_attempt_halts() -> TestResult {
         fail(consumer.try_recv(3)?);
         simulator.advance(secs(3600));
 
-        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+        assert_matches!(consumer.try_recv(1), Err(RecvError::Halted(halt)) if halt.position == at(0, 1));
         assert_eq!(halt_of(simulator.broker().drain(secs(1))).0, at(0, 1));
     }
     Ok(())
@@ -411,7 +420,7 @@ fn expired_lease_halts_and_ends_a_drain() -> TestResult {
     assert_eq!(simulator.now().as_nanos(), secs(5).as_nanos() as u64);
 
     assert_eq!(receipt.ack(), Err(SettleError::Fenced));
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    assert_matches!(consumer.try_recv(1), Err(RecvError::Halted(told)) if summary(&told) == halt);
     Ok(())
 }
 
@@ -595,28 +604,25 @@ fn halt_in_another_topic_ends_a_drain() -> TestResult {
 }
 
 #[test]
-fn close_ends_the_stream_of_a_stage_behind_a_halt() -> TestResult {
+fn stream_of_a_stage_behind_a_halt_ends_with_it_during_a_close() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::new())?;
     topic.group("g", halting())?.subscribe("m", fail_at(2))?;
     let stage = topic.group("stage", GroupConfig::earliest().after(["g"]).order_only())?;
     topic.publish_batch(&mut (0..5).collect())?;
 
-    let chunks = stage
-        .consumer("m")?
-        .into_stream()
-        .map(Result::unwrap)
-        .ready_chunks(100);
+    let chunks = stage.consumer("m")?.into_stream().ready_chunks(100);
     let reader = thread::spawn(move || {
-        block_on(chunks.for_each(async |chunk| {
+        for chunk in block_on_stream(chunks) {
             for delivery in chunk {
-                delivery.ack().unwrap();
+                delivery?.ack()?;
             }
-        }));
+        }
+        Ok(())
     });
 
     let _ = close_without_timeout(&broker);
-    reader.join().unwrap();
+    assert_eq!(halt_of(reader.join().unwrap()), damaged(2));
     assert_eq!(stage.stats().counters.acked, 2);
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Subscriptions to all topics whose names match a pattern.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::sync::{Arc, Barrier, Mutex, OnceLock};
@@ -269,7 +270,10 @@ fn stop_deletes_groups_and_reports_unacked() -> TestResult {
         Vec::from_iter(subscription.stats().iter().map(|group| group.unacked)),
         [1]
     );
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_matches!(
+        consumer.try_recv(1),
+        Err(RecvError::Incomplete { unacked: 1, .. })
+    );
     assert!(topic.group_names().is_empty() && create(&broker, "c")?.group_names().is_empty());
     assert_eq!(replaced.group_names(), ["g"]);
     assert!(groups.recv().is_err(), "the callback is dropped");

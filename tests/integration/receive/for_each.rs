@@ -1,5 +1,6 @@
 //! Running a handler on the thread of a consumer.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::ops::Range;
 use std::pin::pin;
@@ -183,10 +184,9 @@ const DRIVERS: [RunToEnd; 3] = [
 ];
 
 /// Calls `test` for each order and driver, with a durable topic whose only record waits for a retry.
-/// It closes the broker, and the driver must then report `expected` records as incomplete.
+/// It closes the broker, and the driver must then report that record as incomplete.
 fn check_close_during_retry(
     config: GroupConfig<u64>,
-    expected: Option<u64>,
     test: impl Fn(&Broker, &Topic<u64>, &Group<u64>) -> TestResult,
 ) -> TestResult {
     for order in ORDERS {
@@ -203,28 +203,27 @@ fn check_close_during_retry(
             consumer.recv(1)?.nack("unavailable")?;
             test(simulator.broker(), &topic, &group)?;
 
-            let incomplete = match run_to_end(consumer) {
-                Ok(()) => None,
-                Err(Error::Incomplete { unacked, .. }) => Some(unacked),
-                Err(error) => panic!("{error}"),
-            };
-            assert_eq!(incomplete, expected, "driver {index} in {order:?} order");
+            assert_matches!(
+                run_to_end(consumer),
+                Err(Error::Incomplete { unacked: 1, .. }),
+                "driver {index} in {order:?} order"
+            );
         }
     }
     Ok(())
 }
 
 #[test]
-fn backlog_on_is_no_error_after_a_close() -> TestResult {
-    check_close_during_retry(GroupConfig::earliest(), None, |broker, _, _| {
+fn stored_backlog_is_an_error_after_a_close() -> TestResult {
+    check_close_during_retry(GroupConfig::earliest(), |broker, _, _| {
         broker.close()?;
         Ok(())
     })
 }
 
 #[test]
-fn backlog_on_of_an_ended_topic_is_an_error() -> TestResult {
-    check_close_during_retry(GroupConfig::earliest(), Some(1), |broker, topic, _| {
+fn stored_backlog_of_an_ended_topic_is_an_error() -> TestResult {
+    check_close_during_retry(GroupConfig::earliest(), |broker, topic, _| {
         topic.finish();
         let _ = broker.close();
         Ok(())
@@ -232,8 +231,8 @@ fn backlog_on_of_an_ended_topic_is_an_error() -> TestResult {
 }
 
 #[test]
-fn backlog_on_of_a_deleted_group_is_an_error() -> TestResult {
-    check_close_during_retry(GroupConfig::earliest(), Some(1), |broker, _, group| {
+fn stored_backlog_of_a_deleted_group_is_an_error() -> TestResult {
+    check_close_during_retry(GroupConfig::earliest(), |broker, _, group| {
         group.delete()?;
         let _ = broker.close();
         Ok(())
@@ -244,7 +243,7 @@ fn backlog_on_of_a_deleted_group_is_an_error() -> TestResult {
 fn backlog_of_an_unstored_group_of_a_durable_topic_is_an_error() -> TestResult {
     let config = GroupConfig::earliest().ephemeral();
 
-    check_close_during_retry(config, Some(1), |broker, _, _| {
+    check_close_during_retry(config, |broker, _, _| {
         let _ = broker.close();
         Ok(())
     })
@@ -623,19 +622,26 @@ fn upstream_halt_ends_every_call_in_a_group() {
 }
 
 #[test]
-fn run_and_streams_wait_for_an_upstream_repair() -> TestResult {
+fn run_and_streams_end_at_an_upstream_halt_and_new_ones_go_on_after_a_repair() -> TestResult {
     let (simulator, topic) =
         topic_with(TopicConfig::new().retention(RetentionPolicy::Recent), 0..2)?;
     let journal = journal_that_fails_at(&topic, 0)?;
     let stage = || topic.consumer(halting().after(["journal"]).order_only());
-    let mut run = pin!(stage()?.run(1, async |_| Ok(())));
+    let run = stage()?.run(1, async |_| Ok(()));
     let mut stream = stage()?.into_stream();
 
     simulator.run_until_idle();
-    assert!(run.as_mut().now_or_never().is_none());
-    assert!(stream.next().now_or_never().is_none());
+    assert_matches!(run.now_or_never(), Some(Err(Error::Halted(_))));
+    assert_matches!(
+        stream.next().now_or_never(),
+        Some(Some(Err(Error::Halted(_))))
+    );
 
     journal.dead_letter_now(at(0, 0))?;
+    assert_matches!(stream.next().now_or_never(), Some(None));
+
+    let run = stage()?.run(1, async |_| Ok(()));
+    let mut stream = stage()?.into_stream();
     topic.finish();
     simulator.run_until_idle();
 

@@ -189,7 +189,7 @@ fn batch_handler_in_shared_order_leaves_records_for_other_members() -> TestResul
 }
 
 #[test]
-fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
+fn rejected_records_of_a_batch_keep_the_payloads_of_all_its_pages() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = full_topic(simulator.broker(), topic_config().timestamps());
@@ -199,7 +199,11 @@ fn rejected_batch_keeps_the_payloads_of_all_its_pages() {
         let (sender, lengths) = mpsc::channel();
         group.subscribe_batch(MemberConfig::new("m").prefetch(4096), move |batch| {
             sender.send(checked_len(batch))?;
-            Err(Failure::reject("invalid"))
+
+            for offset in batch.offsets() {
+                batch.settle(offset, Err(Failure::reject("invalid")))?;
+            }
+            Ok(())
         })?;
         simulator.run_until_idle();
         assert_eq!(Vec::from_iter(lengths.try_iter()), [COUNT]);

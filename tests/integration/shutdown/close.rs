@@ -1,5 +1,6 @@
 //! Draining and closing a broker.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::sync::{Arc, Barrier, mpsc};
 use std::task::{Context, Wake, Waker};
@@ -85,7 +86,7 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
 }
 
 #[test]
-fn waiting_consumer_of_a_paused_group_is_woken_and_closed_when_the_close_returns() -> TestResult {
+fn waiting_consumer_of_a_paused_group_is_woken_and_ends_when_the_close_returns() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let group = topic.group("g", GroupConfig::earliest())?;
@@ -102,7 +103,10 @@ fn waiting_consumer_of_a_paused_group_is_woken_and_closed_when_the_close_returns
     simulator.advance(secs(1));
     assert_eq!(close.now_or_never().unwrap().report().unacked(), 1);
     assert!(waker.take());
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_matches!(
+        consumer.try_recv(1),
+        Err(RecvError::Incomplete { unacked: 1, .. })
+    );
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
+use super::support::unacked;
 use crate::support::fixtures::with_watchdog;
 use crate::support::*;
 
@@ -30,17 +31,25 @@ fn topic(broker: &Broker, name: &str, partitions: u32) -> Topic<u64> {
     broker.create_topic(name, config).unwrap()
 }
 
-/// Starts a task that acknowledges each chunk, and returns the number of records.
+/// Acknowledges each chunk on a new task. That returns the number of those records, and the number
+/// that the stream has reported as remaining.
 fn ack_chunks(
-    chunks: impl Stream<Item = Vec<Delivery<u64>>> + Send + 'static,
-) -> JoinHandle<usize> {
-    tokio::spawn(chunks.fold(0, async |total, chunk| {
-        total
-            + chunk
-                .into_iter()
-                .map(|delivery| delivery.ack().unwrap())
-                .count()
-    }))
+    chunks: impl Stream<Item = Vec<Result<Delivery<u64>, Error>>> + Send + 'static,
+) -> JoinHandle<(usize, u64)> {
+    tokio::spawn(
+        chunks.fold((0, 0), async |(mut acked, mut remaining), chunk| {
+            for item in chunk {
+                match item {
+                    Ok(delivery) => {
+                        delivery.ack().unwrap();
+                        acked += 1;
+                    }
+                    Err(error) => remaining += unacked(Err(error)),
+                }
+            }
+            (acked, remaining)
+        }),
+    )
 }
 
 /// Closes a broker with paused time, and checks that it has drained without waiting for a timer.
@@ -71,17 +80,16 @@ async fn close_drains_a_stream_of_ready_chunks() -> TestResult {
 
             let mut tasks = Vec::new();
             for member in 0..members {
-                let deliveries = group
-                    .consumer(format!("m{member}"))?
-                    .into_stream()
-                    .map(Result::unwrap);
+                let deliveries = group.consumer(format!("m{member}"))?.into_stream();
                 tasks.push(ack_chunks(deliveries.ready_chunks(100)));
             }
             topic.publish_batch(&mut (0..150).collect())?;
             close_at_once(&broker).await;
 
             let counts = futures::future::try_join_all(tasks).await.unwrap();
-            assert_eq!(counts.iter().sum::<usize>(), 150);
+            let (acked, remaining): (Vec<_>, Vec<_>) = counts.into_iter().unzip();
+            assert_eq!(acked.iter().sum::<usize>(), 150);
+            assert_eq!(remaining.iter().sum::<u64>(), 0);
         }
     }
     Ok(())
@@ -94,14 +102,11 @@ async fn ready_chunks_are_forwarded_through_outputs_during_a_close() -> TestResu
 
     let readers = source.group("g", GroupConfig::earliest())?;
     let output = readers.output(&middle)?;
-    let mut chunks = readers
-        .consumer("m")?
-        .into_stream()
-        .map(Result::unwrap)
-        .ready_chunks(100);
+    let mut chunks = readers.consumer("m")?.into_stream().ready_chunks(100);
     tokio::spawn(async move {
         while let Some(chunk) = chunks.next().await {
             for delivery in chunk {
+                let delivery = delivery.unwrap();
                 output.publish_async(*delivery.value()).await.unwrap();
                 delivery.ack().unwrap();
             }
@@ -116,12 +121,12 @@ async fn ready_chunks_are_forwarded_through_outputs_during_a_close() -> TestResu
     }));
 
     let consumer = sink.group("g", GroupConfig::earliest())?.consumer("m")?;
-    let task = ack_chunks(consumer.into_stream().map(Result::unwrap).ready_chunks(100));
+    let task = ack_chunks(consumer.into_stream().ready_chunks(100));
     sink.publish(1000)?;
     source.publish_batch(&mut (0..150).collect())?;
     close_at_once(&broker).await;
 
-    assert_eq!(task.await.unwrap(), 151);
+    assert_eq!(task.await.unwrap(), (151, 0));
     Ok(())
 }
 
@@ -133,13 +138,7 @@ async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestR
         .group("first", GroupConfig::earliest())?
         .consumer("m")?;
     let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
-    let task = ack_chunks(
-        stage
-            .consumer("m")?
-            .into_stream()
-            .map(Result::unwrap)
-            .ready_chunks(100),
-    );
+    let task = ack_chunks(stage.consumer("m")?.into_stream().ready_chunks(100));
 
     topic.publish_batch(&mut vec![0, 1])?;
     upstream.try_recv(1)?.ack()?;
@@ -151,7 +150,7 @@ async fn stream_of_a_stage_ends_when_its_upstream_group_has_no_member() -> TestR
     });
     let report = closed.into_report();
 
-    assert_eq!((task.await.unwrap(), report.unacked()), (1, 2));
+    assert_eq!((task.await.unwrap(), report.unacked()), ((1, 1), 2));
     assert_eq!(start.elapsed(), secs(1));
     Ok(())
 }
@@ -225,14 +224,20 @@ fn receive_after_a_close_returns_what_is_deliverable_and_never_waits() {
         let first = consumer.try_recv(1)?.detach();
         let second = consumer.try_recv(1)?.detach();
         let _ = simulator.broker().close_timeout(Duration::ZERO);
-        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        assert_matches!(
+            consumer.recv(1),
+            Err(RecvError::Incomplete { unacked: 1, .. })
+        );
 
         first.ack()?;
         let third = consumer.recv(1)?.detach();
         second.ack()?;
 
         third.nack(Failure::retry_after(secs(1), "busy"))?;
-        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        assert_matches!(
+            consumer.recv(1),
+            Err(RecvError::Incomplete { unacked: 1, .. })
+        );
 
         simulator.advance(secs(1));
         Ok(consumer.recv(1)?.ack()?)
@@ -295,13 +300,7 @@ async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
-        let task = ack_chunks(
-            group
-                .consumer("m")?
-                .into_stream()
-                .map(Result::unwrap)
-                .chunks(100),
-        );
+        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
         topic.publish_batch(&mut (0..150).collect())?;
 
         let start = Instant::now();
@@ -309,7 +308,7 @@ async fn partial_chunk_blocks_the_close_until_its_timeout() -> TestResult {
         assert_eq!((start.elapsed(), report.unacked()), (secs(60), 50));
 
         // The stream then ends, so the last chunk is settled after all.
-        assert_eq!((task.await.unwrap(), group.stats().unacked), (150, 0));
+        assert_eq!((task.await.unwrap(), group.stats().unacked), ((150, 0), 0));
     }
     Ok(())
 }
@@ -328,13 +327,7 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
         let group = topic.group("g", config)?;
-        let task = ack_chunks(
-            group
-                .consumer("m")?
-                .into_stream()
-                .map(Result::unwrap)
-                .chunks(100),
-        );
+        let task = ack_chunks(group.consumer("m")?.into_stream().chunks(100));
         topic.publish_batch(&mut vec![0, 1, 0])?;
 
         let start = Instant::now();
@@ -345,7 +338,7 @@ async fn chunk_that_can_never_fill_blocks_the_close_until_its_timeout() -> TestR
         let acked = tokio::time::timeout(secs(1), task)
             .await
             .expect("the stream has ended");
-        assert_eq!((acked.unwrap(), group.stats().unacked), (2, 1));
+        assert_eq!((acked.unwrap(), group.stats().unacked), ((2, 1), 1));
     }
     Ok(())
 }

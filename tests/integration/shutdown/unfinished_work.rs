@@ -492,8 +492,11 @@ fn delete_during_another_delete_returns_when_the_group_is_gone() -> TestResult {
             let (broker, group, was_gone) = (broker.clone(), group.clone(), was_gone.clone());
             move || {
                 second_call(&broker, &group);
-                let is_closed = matches!(consumer.try_recv(1), Err(ringlog::RecvError::Closed));
-                was_gone.store(is_closed && group.consumer("late").is_err(), SeqCst);
+                let has_ended = matches!(
+                    consumer.try_recv(1),
+                    Err(ringlog::RecvError::Incomplete { unacked: 1, .. })
+                );
+                was_gone.store(has_ended && group.consumer("late").is_err(), SeqCst);
             }
         };
         topic.publish_to(0, Arc::new(OnDrop(Mutex::new(Some(Box::new(action))))))?;

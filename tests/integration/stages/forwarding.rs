@@ -1,5 +1,6 @@
 //! Pull consumers that publish for their records, with and without an output.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -106,7 +107,10 @@ async fn pull_loop_without_an_output_gets_closed_and_uses_no_attempt() -> TestRe
                 assert!(error.to_string().contains("`Group::output`"), "{error}");
                 batch.nack(error).unwrap();
 
-                assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+                assert_matches!(
+                    consumer.try_recv(1),
+                    Err(RecvError::Incomplete { unacked: 10, .. })
+                );
             });
             let report = closed.into_report();
 

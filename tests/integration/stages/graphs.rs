@@ -1,5 +1,6 @@
 //! Groups that run after other groups on the same topic.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
@@ -330,8 +331,14 @@ fn stages_of_a_closed_broker_receive_what_their_upstream_groups_commit() -> Test
         (vec![0], vec![0])
     );
 
-    assert_eq!(second.try_recv(1).unwrap_err(), RecvError::Closed);
-    assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_matches!(
+        second.try_recv(1),
+        Err(RecvError::Incomplete { unacked: 1, .. })
+    );
+    assert_matches!(
+        third.try_recv(1),
+        Err(RecvError::Incomplete { unacked: 1, .. })
+    );
     Ok(())
 }
 

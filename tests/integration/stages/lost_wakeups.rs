@@ -4,8 +4,8 @@
 //! consumer that has not been woken must have nothing to receive and no end to report. The check
 //! uses `try_recv`, because another poll would repair an entry that is in the wrong wait list.
 //!
-//! Only `for_each` ends at a halt in an open topic, and it blocks. It waits in the same way as any
-//! consumer, so the test requires a wake-up whenever the statistics show that it would end.
+//! A receive could itself overlook a halt, so the test also requires that no consumer sleeps while the
+//! statistics show that it has reached one.
 //!
 //! `RINGLOG_GRAPHS` sets the number of seeds, and `RINGLOG_GRAPH_SEED` the first one.
 
@@ -118,7 +118,6 @@ struct Node {
     receipts: Vec<Receipt>,
     waker: Arc<CountingWaker>,
     state: State,
-    was_at_halt: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -191,7 +190,10 @@ impl Node {
                     Outcome::Records
                 }
             }
-            Err(RecvError::Closed) if self.group.stats().lag > 0 => Outcome::EndWithBacklog,
+            Err(RecvError::Halted(halt)) if halt.group != self.group.name() => {
+                Outcome::UpstreamHalt
+            }
+            Err(RecvError::Incomplete { .. }) => Outcome::EndWithBacklog,
             Err(RecvError::Closed) => Outcome::End,
             Err(RecvError::Storage(_)) => Outcome::StorageFailure,
             Err(_) => return None,
@@ -298,7 +300,6 @@ impl Graph {
             receipts: Vec::new(),
             waker: Arc::default(),
             state: State::Running,
-            was_at_halt: false,
         });
     }
 }
@@ -449,7 +450,6 @@ impl Graph {
 
             for index in 0..self.nodes.len() {
                 if self.nodes[index].try_sleep() {
-                    self.nodes[index].was_at_halt = self.is_at_halt(index);
                     is_stable = false;
                 }
             }
@@ -484,7 +484,6 @@ impl Graph {
     fn check_sleeper(&mut self, index: usize) {
         let is_at_halt = self.is_at_halt(index);
         let node = &mut self.nodes[index];
-        let has_reached_halt = is_at_halt && !node.was_at_halt;
 
         if node.is_sleeping() {
             let received = node.consumer.as_mut().unwrap().try_recv(1);
@@ -495,13 +494,11 @@ impl Graph {
                 Err(RecvError::Empty),
                 "group {index} was not woken"
             );
-            assert!(!has_reached_halt, "group {index} was not woken at a halt");
-        } else if has_reached_halt {
-            self.outcomes.insert(Outcome::UpstreamHalt);
+            assert!(!is_at_halt, "group {index} was not woken at a halt");
         }
     }
 
-    /// Returns `true` if a `for_each` of the group would have to end at an upstream halt.
+    /// Returns `true` if the member of the group must end at an upstream halt.
     fn is_at_halt(&self, index: usize) -> bool {
         let node = &self.nodes[index];
         if node.upstream.is_empty() {

@@ -2,6 +2,7 @@
 //!
 //! A stage is polled only after its waker has been woken, so these tests need no timing.
 
+use std::assert_matches;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::Poll;
@@ -61,10 +62,11 @@ impl Stage {
         }
     }
 
+    /// Asserts that the stage has been woken, and returns why it has ended.
     #[track_caller]
-    fn assert_woken_and_ended(&mut self) {
+    fn end_after_wakeup(&mut self) -> RecvError {
         assert!(self.waker.take(), "the stage was not woken");
-        assert_eq!(self.consumer.try_recv(1).err(), Some(RecvError::Closed));
+        self.consumer.try_recv(1).unwrap_err()
     }
 }
 
@@ -301,7 +303,7 @@ fn halt_two_groups_upstream_ends_a_stage() {
         third.sleep();
 
         receipt(&mut first).nack("failed")?;
-        third.assert_woken_and_ended();
+        assert_matches!(third.end_after_wakeup(), RecvError::Halted(halt) if halt.group == "first");
         Ok(())
     });
 }
@@ -331,7 +333,7 @@ fn join_ends_when_the_group_that_it_is_not_waiting_for_reaches_a_halt() -> TestR
 }
 
 #[test]
-fn stage_ends_when_its_own_receipt_reaches_a_halt() {
+fn stage_ends_at_a_halt_without_waiting_for_its_own_receipt() {
     each_order(|order| {
         let simulator = Simulator::new(1);
         let topic = keyed_topic(simulator.broker());
@@ -341,14 +343,13 @@ fn stage_ends_when_its_own_receipt_reaches_a_halt() {
         topic.publish_batch(&mut vec![0, 1])?;
         topic.finish();
         receipt(&mut first).ack()?;
-        receipt(&mut first).nack("failed")?;
 
         let last = receipt(&mut stage.consumer);
         stage.sleep();
 
-        last.ack()?;
-        stage.assert_woken_and_ended();
-        Ok(())
+        receipt(&mut first).nack("failed")?;
+        assert_matches!(stage.end_after_wakeup(), RecvError::Halted(halt) if halt.group == "first");
+        Ok(last.ack()?)
     });
 }
 
@@ -366,7 +367,10 @@ fn stage_ends_when_the_last_upstream_member_leaves_a_dropped_broker() {
         stage.run_if_woken();
 
         drop(first);
-        stage.assert_woken_and_ended();
+        assert_matches!(
+            stage.end_after_wakeup(),
+            RecvError::Incomplete { unacked: 1, .. }
+        );
         Ok(())
     });
 }
@@ -386,7 +390,10 @@ fn stage_ends_when_its_upstream_wildcard_unsubscribes() -> TestResult {
     stage.sleep();
 
     assert!(wildcard.unsubscribe(secs(1)).is_err());
-    stage.assert_woken_and_ended();
+    assert_matches!(
+        stage.end_after_wakeup(),
+        RecvError::Incomplete { unacked: 1, .. }
+    );
     Ok(())
 }
 
@@ -407,7 +414,7 @@ fn stage_ends_when_the_rest_of_a_finished_topic_expires() -> TestResult {
     clock.time.advance(secs(2));
     assert_eq!(other.try_recv(1).err(), Some(RecvError::Closed));
 
-    stage.assert_woken_and_ended();
+    assert_eq!(stage.end_after_wakeup(), RecvError::Closed);
     Ok(())
 }
 

@@ -196,7 +196,7 @@ pub(crate) enum Driver {
 }
 
 impl Driver {
-    fn is_async(self) -> bool {
+    pub(crate) fn is_async(self) -> bool {
         matches!(self, Self::RecvAsync | Self::Stream | Self::Run)
     }
 }

@@ -1,5 +1,6 @@
 //! Groups in shared order that halt, whose other members have records in flight at a failure.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::sync::mpsc;
 
@@ -12,7 +13,7 @@ use ringlog::{
     RecvError, StartAt, Topic, TopicConfig,
 };
 
-use super::{damaged, fail_at, halt_of, halts, simulator_on};
+use super::{damaged, fail_at, halt_of, halts, simulator_on, summary};
 use crate::support::local_backends::{BACKENDS, Backend};
 use crate::support::{
     CloseResultExt, TestResult, at, consume, dead_letter_ids, invalid_field, secs,
@@ -73,6 +74,16 @@ impl Pipeline {
             assert_eq!(member.try_recv(1).unwrap_err(), RecvError::Empty);
         }
     }
+
+    #[track_caller]
+    fn assert_members_are_told_halt(&mut self, offset: u64) {
+        for member in &mut self.members {
+            assert_matches!(
+                member.try_recv(1),
+                Err(RecvError::Halted(halt)) if summary(&halt) == damaged(offset)
+            );
+        }
+    }
 }
 
 /// Returns the error with which each of a group's failed records is listed.
@@ -95,7 +106,7 @@ fn calls_in_flight_finish_and_no_later_record_is_handed_out() -> TestResult {
         later.ack()?;
         earlier.ack()?;
         pipeline.simulator.advance(secs(3600));
-        pipeline.assert_hands_out_nothing();
+        pipeline.assert_members_are_told_halt(1);
         assert_eq!(consume(&mut pipeline.engine), [0]);
 
         // The repair does not repeat the later record that has succeeded.
@@ -123,7 +134,7 @@ fn lowest_of_two_failures_halts_and_the_other_is_repeated_after_the_repair() -> 
             between.ack()?;
 
             assert_eq!(halts(&pipeline.pool), [damaged(0)]);
-            pipeline.assert_hands_out_nothing();
+            pipeline.assert_members_are_told_halt(0);
 
             // The higher record is not listed with an error that is not its own.
             assert_eq!(

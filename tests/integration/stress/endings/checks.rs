@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use ringlog::error::StorageErrorKind;
 use ringlog::stats::GroupStats;
-use ringlog::{DeliveryOrder, Error};
+use ringlog::{DeliveryOrder, Error, RecvError};
 
 use super::ledger::{Close, GroupLedger, Ledger, Outcome};
 use super::plan::{Fault, Feed, Id, Plan, group_name, key_of};
@@ -165,10 +165,7 @@ impl<'a> GroupCheck<'a> {
         let is_partial =
             !outcome.was_only_member && (self.order() == DeliveryOrder::Partition || is_cut_short);
 
-        let is_left_for_restart =
-            is_cut_short && self.plan.is_stored(self.index) && !self.ledger.has_ended_before_close;
-
-        if !is_partial && !is_left_for_restart {
+        if !is_partial {
             self.assert_complete(outcome.handled, stats, "a consumer's success");
         }
     }
@@ -185,6 +182,7 @@ impl<'a> GroupCheck<'a> {
             Error::Halted(halt) => has_halted && halt.error == "planned halt",
             Error::Incomplete { .. } => is_cut_short || is_repaired,
             Error::Storage(error) => is_cut_short && error.kind() == StorageErrorKind::Closed,
+            Error::Recv(RecvError::Storage(StorageErrorKind::Closed)) => is_cut_short,
             _ => false,
         };
         assert!(

@@ -6,7 +6,7 @@ use std::thread::{self, JoinHandle};
 
 use futures::executor::{block_on, block_on_stream};
 use ringlog::config::MemberConfig;
-use ringlog::error::{SettleError, StorageErrorKind};
+use ringlog::error::SettleError;
 use ringlog::executor::Pool;
 use ringlog::{Batch, CancellationToken, Consumer, Error, Failure, Group};
 use ringlog::{Record, RecvError, Subscription};
@@ -174,7 +174,7 @@ fn consume(consumer: Consumer<Id>, kind: MemberKind, handler: &Handler, token: &
             handler.handle(record.as_record())
         })),
         MemberKind::Stream => read_stream(consumer, handler),
-        _ => return receive(consumer, kind, handler, token),
+        _ => receive(consumer, kind, handler, token),
     };
 
     if !token.is_cancelled() {
@@ -197,7 +197,7 @@ fn receive(
     kind: MemberKind,
     handler: &Handler,
     token: &CancellationToken,
-) {
+) -> Result<(), Error> {
     while !token.is_cancelled() {
         let received = match kind {
             MemberKind::RecvAsync => block_on(consumer.recv_async(MAX_RECORDS)),
@@ -206,9 +206,8 @@ fn receive(
         };
         let batch = match received {
             Ok(batch) => batch,
-            Err(RecvError::Closed | RecvError::Cancelled) => return,
-            Err(RecvError::Storage(StorageErrorKind::Closed)) => return,
-            Err(error) => panic!("a receive has failed: {error}"),
+            Err(RecvError::Closed | RecvError::Cancelled) => break,
+            Err(error) => return Err(error.into()),
         };
 
         if let MemberKind::Receipts = kind {
@@ -221,6 +220,8 @@ fn receive(
             assert_settled_or_fenced(handler.handle_batch(&batch));
         }
     }
+
+    Ok(())
 }
 
 /// A close or a rebalance can take a record back.
