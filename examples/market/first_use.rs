@@ -13,13 +13,18 @@ use std::{env, fs, io, thread};
 
 use anyhow::Result;
 use market::book::{Order, Quote};
-use market::{CAPACITY, Event, Feed, Market, Placement, STAGES, wire};
+use market::{CAPACITY, Event, Feed, Market, Placement, STAGES, Timers, wire};
 use ringlog::config::WaitStrategy;
 use ringlog::{Consumer, GroupConfig};
 
 /// The orders of five laps.
 const ORDERS: usize = 5 * CAPACITY;
 const MAX_PAGE_FAULTS: u64 = 10;
+
+const BOTH_TIMERS: Timers = Timers {
+    linger: Some(Duration::from_micros(200)),
+    heartbeat: Some(Duration::from_millis(1)),
+};
 
 /// How many processes may try to count the page faults while the kernel migrates pages.
 const MAX_ATTEMPTS: u32 = 10;
@@ -53,6 +58,21 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
+
+/// A file that only counts the writes that consist of a heartbeat.
+struct Heartbeats(Arc<AtomicU64>);
+
+impl io::Write for Heartbeats {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0
+            .fetch_add(u64::from(bytes == wire::HEARTBEAT), Relaxed);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Maps the program's code and constants, as `mlockall` does for a process that may call it.
 fn map_program() -> Result<()> {
@@ -166,9 +186,11 @@ fn run_feed(mut feed: Feed, barrier: &Barrier) -> Result<()> {
 }
 
 /// Checks that no stage allocates, and returns the most page faults that a stage has had.
-fn run_pipeline(wait: WaitStrategy) -> Result<u64> {
+fn run_pipeline(wait: WaitStrategy, timers: Timers) -> Result<u64> {
     let cpus = Vec::new();
-    let (market, _) = Market::open(Placement { cpus, wait }, Box::new(io::sink()))?;
+    let heartbeats = Arc::new(AtomicU64::new(0));
+    let file = Box::new(Heartbeats(heartbeats.clone()));
+    let (market, _) = Market::open(Placement { cpus, wait }, timers, file)?;
     let orders = market.broker.topic::<Event>("orders")?;
     let quotes = market.broker.topic::<Quote>("quotes")?;
     let mut slow_reader = quotes.consumer(GroupConfig::earliest())?;
@@ -187,6 +209,12 @@ fn run_pipeline(wait: WaitStrategy) -> Result<u64> {
         wait_until(|| is_waiting(stage));
     }
     let before = stages.map(costs);
+
+    // Of two more heartbeats, at least one has been made entirely within the measurement.
+    if timers.heartbeat.is_some() {
+        let earlier = heartbeats.load(Relaxed);
+        wait_until(|| heartbeats.load(Relaxed) >= earlier + 2);
+    }
     barrier.wait();
 
     // The reader holds up the engine, which holds up the feed, until both rings are full.
@@ -213,9 +241,9 @@ fn run_pipeline(wait: WaitStrategy) -> Result<u64> {
     let mut most_faults = 0;
     for (stage, (before, after)) in STAGES.iter().zip(before.iter().zip(after)) {
         let (allocations, faults) = (after.0 - before.0, after.1 - before.1);
-        println!("{wait:?} {stage}: {allocations} allocations, {faults} page faults");
+        println!("{wait:?} {timers:?} {stage}: {allocations} allocations, {faults} page faults");
 
-        assert_eq!(allocations, 0, "{wait:?} {stage}");
+        assert_eq!(allocations, 0, "{wait:?} {timers:?} {stage}");
         most_faults = most_faults.max(faults);
     }
     Ok(most_faults)
@@ -226,13 +254,16 @@ fn pipeline_neither_allocates_nor_faults_from_its_first_message_on() -> Result<(
     let migrated_at_start = migrated_pages();
     map_program()?;
 
-    // A later run can reuse the memory of an earlier one, so the default comes first.
-    for wait in [
-        WaitStrategy::Adaptive,
-        WaitStrategy::Park,
-        WaitStrategy::Yield,
+    // A later run can reuse the memory of an earlier one, so the example's default comes first.
+    for (wait, timers) in [
+        (WaitStrategy::Adaptive, BOTH_TIMERS),
+        (WaitStrategy::Park, BOTH_TIMERS),
+        (WaitStrategy::Yield, BOTH_TIMERS),
+        (WaitStrategy::Adaptive, Timers::default()),
+        (WaitStrategy::Park, Timers::default()),
+        (WaitStrategy::Yield, Timers::default()),
     ] {
-        let faults = run_pipeline(wait)?;
+        let faults = run_pipeline(wait, timers)?;
 
         // The kernel migrates pages to compact memory. An access to such a page causes a fault even
         // if it is not the first, so the count then says nothing about the pipeline.

@@ -10,6 +10,9 @@
 //! parses them, and the matching engine reads the decoded order from the same slot once both have
 //! committed it. The screen reads the latest quote of each symbol, and cannot delay the others.
 //!
+//! The journal has two [`Timers`]. It lets orders gather for a moment, so that they share a flush,
+//! and it writes a heartbeat, from which its readers can tell a quiet market from a dead exchange.
+//!
 //! This file has the pipeline, `main.rs` the options and the output, `wire.rs` the messages, and
 //! `book.rs` the order book. `first_use.rs` tests that the pipeline allocates nothing.
 #![forbid(unsafe_code)]
@@ -34,6 +37,9 @@ use crate::book::{Book, Order, Quote, SYMBOLS};
 
 /// The number of records that each ring holds.
 pub const CAPACITY: usize = 4096;
+
+/// The number of orders that the journal flushes without waiting for the rest of its linger.
+pub const FULL_BATCH: usize = 256;
 
 /// The threads that an order passes through.
 pub const STAGES: [&str; 4] = ["feed", "journal", "decoder", "engine"];
@@ -92,6 +98,27 @@ impl Placement {
     }
 }
 
+/// The timers of the journal.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Timers {
+    /// How long an order may wait for others to share its flush.
+    pub linger: Option<Duration>,
+    /// How often the journal writes a [`wire::HEARTBEAT`].
+    pub heartbeat: Option<Duration>,
+}
+
+impl Timers {
+    fn apply_to(self, mut member: MemberConfig) -> MemberConfig {
+        if let Some(limit) = self.linger {
+            member = member.prefetch(FULL_BATCH).linger(limit);
+        }
+        if let Some(period) = self.heartbeat {
+            member = member.tick(period);
+        }
+        member
+    }
+}
+
 /// The pipeline.
 pub struct Market {
     /// It has the topics `orders` and `quotes`.
@@ -111,7 +138,11 @@ pub type Updates = Changes<usize, Quote>;
 
 impl Market {
     /// Creates the topics, and starts the journal and the decoder.
-    pub fn open(placement: Placement, file: Box<dyn Write + Send>) -> Result<(Self, Updates)> {
+    pub fn open(
+        placement: Placement,
+        timers: Timers,
+        file: Box<dyn Write + Send>,
+    ) -> Result<(Self, Updates)> {
         let broker = Broker::with_config(BrokerConfig::new().wait_strategy(placement.wait));
         let latencies = STAGES.map(|_| Latency::default());
         let [sent, stored, decoded, _] = latencies.clone();
@@ -124,12 +155,18 @@ impl Market {
         let config = config.factory(Quote::default);
         let (quotes, quoter) = broker.create_single_producer("quotes", config)?;
 
-        // A batch is everything that is waiting, so a burst needs only one flush.
+        // The orders of a batch share one flush.
         let mut file = BufWriter::new(file);
+        let member = timers.apply_to(placement.member("journal"));
 
         // No stage may retry or skip a record after a failure, because it has changed its state.
         let journal = orders.group("journal", GroupConfig::stage().max_in_flight(CAPACITY))?;
-        journal.subscribe_batch(placement.member("journal"), move |batch| {
+        journal.subscribe_batch(member, move |batch| {
+            // An empty batch is a tick. If this write fails, the journal halts as it does for an order.
+            if batch.is_empty() {
+                file.write_all(&wire::HEARTBEAT)?;
+            }
+
             for event in batch {
                 file.write_all(&event.message)?;
             }

@@ -13,7 +13,8 @@ use std::{hint, thread};
 use anyhow::Result;
 use clap::{Parser, value_parser};
 use market::book::{LEVELS, Order, SYMBOLS};
-use market::{Feed, Latency, Market, Placement, STAGES, Updates, wire};
+use market::{Feed, Latency, Market, Placement, STAGES, Timers, Updates, wire};
+use ringlog::RecvError;
 use ringlog::config::WaitStrategy;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,6 +44,14 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     journal: Option<PathBuf>,
 
+    /// Microseconds for which an order may wait to share a flush. 0 gives the lowest latency
+    #[arg(long, value_name = "MICROSECONDS", default_value_t = 200)]
+    linger: u64,
+
+    /// Milliseconds between the heartbeats in the journal. 0 writes none
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 100)]
+    heartbeat: u64,
+
     /// Make the last order one that halts the engine
     #[arg(long)]
     halt: bool,
@@ -56,17 +65,29 @@ fn main() -> Result<()> {
         None => Box::new(io::sink()),
     };
 
+    let timers = Timers {
+        linger: (args.linger > 0).then(|| Duration::from_micros(args.linger)),
+        heartbeat: (args.heartbeat > 0).then(|| Duration::from_millis(args.heartbeat)),
+    };
+
     let cpus = args.pin.clone();
-    let (market, updates) = Market::open(Placement { cpus, wait }, journal)?;
+    let (market, updates) = Market::open(Placement { cpus, wait }, timers, journal)?;
     let latencies = market.latencies.clone();
 
     let (rate, seconds) = (args.rate, args.seconds);
-    println!("{rate} orders per second for {seconds} s, waiting with {wait:?}\n");
+    println!("{rate} orders per second for {seconds} s, waiting with {wait:?}");
+    if let Some(linger) = timers.linger {
+        println!("The journal delays its flush by up to {linger:?}. `--linger 0` turns that off.");
+    }
+    println!();
 
     // The screen starts before this thread is pinned, so that it does not share the engine's CPU.
     let books = thread::scope(|scope| {
-        scope.spawn(|| run_screen(updates));
-        market.run(|feed| run_feed(feed, &args, wait))
+        let screen = scope.spawn(|| run_screen(updates));
+        let books = market.run(|feed| run_feed(feed, &args, wait))?;
+
+        screen.join().expect("the screen has panicked")?;
+        anyhow::Ok(books)
     })?;
 
     let volume: u64 = books.iter().map(|book| book.quote.volume).sum();
@@ -125,8 +146,13 @@ fn wait_until(time: Instant, wait: WaitStrategy) {
 }
 
 /// Prints the newest quote of each symbol that has changed, until the quotes end.
-fn run_screen(mut updates: Updates) {
-    while let Ok(first) = updates.recv() {
+fn run_screen(mut updates: Updates) -> Result<()> {
+    loop {
+        let first = match updates.recv() {
+            Err(RecvError::Closed) => return Ok(()),
+            received => received?,
+        };
+
         thread::sleep(REFRESH_INTERVAL);
         let mut quotes = BTreeMap::from([first]);
         quotes.extend(updates.try_iter());

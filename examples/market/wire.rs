@@ -11,6 +11,9 @@ pub const MIN_LEN: usize = 40;
 /// The length of the longest message, in bytes.
 pub const MAX_LEN: usize = 1500;
 
+/// A message that has only its length. The journal writes it to show that the exchange is alive.
+pub const HEARTBEAT: [u8; 2] = 2_u16.to_le_bytes();
+
 /// Replaces the contents of `message`, which then has `len` bytes.
 pub fn encode(order: &Order, len: usize, message: &mut Vec<u8>) {
     message.clear();

@@ -1,7 +1,8 @@
 //! Runs the pipeline of `examples/market`, and the same one on the disruptor.
 //!
 //! Both sides use the example's messages, order books and histograms. An order is finished when the
-//! engine has matched it. The journal discards its bytes, and no screen reads the quotes.
+//! engine has matched it. The journal discards its bytes, and no screen reads the quotes. The
+//! disruptor has no timers, so on both sides the journal flushes at once and writes no heartbeat.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::{Mutex, OnceLock};
@@ -12,7 +13,7 @@ use disruptor::{
     BusySpin, EventPoller, Polling, Producer, SingleProducerBarrier, build_single_producer,
 };
 use market::book::{Book, Order, Quote, SYMBOLS};
-use market::{CAPACITY, Latency, Market, Placement, STAGES, wire};
+use market::{CAPACITY, Latency, Market, Placement, STAGES, Timers, wire};
 use ringlog::config::WaitStrategy;
 use ringlog_benches::WATCHDOG;
 
@@ -109,7 +110,8 @@ pub(crate) fn ringlog(setup: &Setup, wait: WaitStrategy) -> Sample {
         wait,
         ..Placement::default()
     };
-    let (market, mut updates) = Market::open(placement, Box::new(io::sink())).unwrap();
+    let journal = Box::new(io::sink());
+    let (market, mut updates) = Market::open(placement, Timers::default(), journal).unwrap();
     let latencies = market.latencies.clone();
     let [.., matched] = &latencies;
 
