@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use ringlog::admin::Admin;
-use ringlog::{Broker, CloseError};
+use ringlog::{Broker, CancellationToken, CloseError};
 use ringlog_console::{BearerTokens, Console, Permission, Token};
 use service::client::Client;
 use service::webhooks::Webhooks;
@@ -89,7 +89,9 @@ async fn main() -> Result<ExitCode> {
     let webhooks = Webhooks::open(&broker)?;
     audit::start(&broker, &webhooks.events)?;
     let client = Client::new(timeout);
-    let worker = webhooks.spawn_worker(move |event| client.clone().deliver(event))?;
+    let deliver = move |event| client.clone().deliver(event);
+    let stop_worker = CancellationToken::new();
+    let worker = webhooks.spawn_worker(stop_worker.clone(), deliver)?;
 
     // A call that is slow but within its time limit is not a stall.
     let admin = Admin::with_stall_threshold(&broker, longest_call);
@@ -119,6 +121,9 @@ async fn main() -> Result<ExitCode> {
     // the console remain available.
     stop_signal().await;
 
+    // The backlog is left for the next start. Without this, the worker would fail with `Incomplete`.
+    stop_worker.cancel();
+
     // Ctrl-C also ends a program that reads this output, which must not prevent a clean shutdown.
     _ = writeln!(
         stdout(),
@@ -137,9 +142,15 @@ async fn main() -> Result<ExitCode> {
     let report = result.unwrap_or_else(CloseError::into_report);
     _ = writeln!(stdout(), "{report}");
 
+    // This ends the calls that the close has given up on.
     worker.abort();
-    if worker.await.is_err_and(|error| error.is_panic()) {
-        is_success = false;
+    match worker.await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            eprintln!("The worker has failed: {error}");
+            is_success = false;
+        }
+        Err(error) => is_success &= !error.is_panic(),
     }
 
     // Let the current requests finish, but do not wait for a stalled client.

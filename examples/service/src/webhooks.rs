@@ -5,7 +5,8 @@ use std::time::Duration;
 use ringlog::config::RetentionPolicy;
 use ringlog::future::OwnedRecord;
 use ringlog::{
-    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, RetryPolicy, Topic, TopicConfig,
+    Broker, CancellationToken, DeliveryOrder, Error, Failure, Group, GroupConfig, RetryPolicy,
+    Topic, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
@@ -64,15 +65,17 @@ impl Webhooks {
         Ok(Self { events, group })
     }
 
-    /// Spawns the task that passes each event to `deliver`. It ends when the broker has closed.
+    /// Spawns the task that passes each event to `deliver`. Once `stop` is cancelled, it finishes its
+    /// current calls and ends.
     pub fn spawn_worker<F>(
         &self,
+        stop: CancellationToken,
         deliver: impl FnMut(OwnedRecord<Event>) -> F + Send + 'static,
     ) -> Result<JoinHandle<Result<(), Error>>, Error>
     where
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        let consumer = self.group.consumer("worker")?;
+        let consumer = self.group.consumer("worker")?.with_cancellation(stop);
 
         Ok(tokio::spawn(consumer.run(CONCURRENCY, deliver)))
     }

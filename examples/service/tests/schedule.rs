@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
-use ringlog::{Broker, CloseError};
+use ringlog::{Broker, CancellationToken, CloseError};
 use service::webhooks::{Event, RETRY, Webhooks};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -23,7 +23,7 @@ fn start(directory: &Path, calls: &Calls) -> anyhow::Result<(Broker, Webhooks)> 
     let webhooks = Webhooks::open(&broker)?;
 
     let calls = calls.clone();
-    webhooks.spawn_worker(move |event| {
+    webhooks.spawn_worker(CancellationToken::new(), move |event| {
         let call = (event.offset(), event.attempt(), Instant::now());
         calls.lock().unwrap().push(call);
 
