@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use ringlog::StartAt;
 use ringlog::config::RetentionPolicy;
 use ringlog::error::SettleError;
 use ringlog::stats::Limit;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::{DeadLetter, DeliveryOrder, Error, Failure, Overflow, PublishErrorKind, RetryPolicy};
+use ringlog::{RecvError, StartAt};
 
 use super::scenario::{Backend, CAPACITY, Item, Scenario, Settings, Step, item, oldest, receive};
 
+const MOMENT: Duration = Duration::from_millis(100);
+const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 pub(super) struct Feature {
@@ -94,6 +96,16 @@ pub(super) const FEATURES: &[Feature] = &[
         name: "MemberConfig::partitions",
         enable: |s| s.member(|m| m.partitions([0])),
         probe: fixed_partitions,
+    },
+    Feature {
+        name: "MemberConfig::linger",
+        enable: |s| s.member(|m| m.linger(HOUR)),
+        probe: linger,
+    },
+    Feature {
+        name: "MemberConfig::tick",
+        enable: |s| s.group(|g| g.halt_on_failure()).member(|m| m.tick(MOMENT)),
+        probe: tick,
     },
     Feature {
         name: "TopicConfig::priorities",
@@ -314,6 +326,23 @@ fn stage(backend: &Backend<'_>, settings: Settings) -> Result<()> {
 fn fixed_partitions(backend: &Backend<'_>, settings: Settings) -> Result<()> {
     let scenario = backend.declare(settings.topic(|topic| topic.partitions(2)))?;
     assert_eq!(scenario.group.stats().members[0].partitions, [0]);
+    Ok(())
+}
+
+fn linger(backend: &Backend<'_>, settings: Settings) -> Result<()> {
+    let mut scenario = filled(backend, settings, [1])?;
+    let error = scenario.consumer.recv_timeout(2, MOMENT).err();
+    assert_eq!(error, Some(RecvError::TimedOut));
+
+    scenario.publish([2])?;
+    let batch = scenario.consumer.recv_timeout(2, MINUTE)?;
+    assert_eq!(batch.len(), 2);
+    Ok(batch.ack()?)
+}
+
+fn tick(backend: &Backend<'_>, settings: Settings) -> Result<()> {
+    let mut scenario = backend.declare(settings)?;
+    assert!(scenario.consumer.recv_timeout(1, MINUTE)?.is_empty());
     Ok(())
 }
 

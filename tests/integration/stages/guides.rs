@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Receipt, Record,
-    RecvError, RetryPolicy, StartAt, Topic, TopicConfig,
+    Broker, DeliveryOrder, Error, Failure, Group, GroupConfig, Overflow, Record, RetryPolicy,
+    StartAt, Topic, TopicConfig,
 };
 
 use crate::support::fixtures::with_watchdog;
@@ -394,114 +393,67 @@ fn long_close_timeout_finishes_a_backlog_with_adjacent_bad_jobs() -> TestResult 
     Ok(())
 }
 
-const CHUNK_SIZE: usize = 100;
-
-/// Longer than in the recipe for several writers, so that no chunk is cut short.
-const MAX_WAIT: Duration = WATCHDOG;
-
-/// The rows of one write, and the receipts that settle them.
-#[derive(Default)]
-struct Chunk {
-    rows: Vec<u64>,
-    receipts: Vec<Receipt>,
+/// The settings of the recipe for bulk writes. Only a full batch or the close can end this linger.
+fn bulk_writer(name: &str) -> MemberConfig {
+    MemberConfig::new(name).prefetch(100).linger(secs(3600))
 }
 
-/// Waits for a row, and then collects more until the chunk is full or `MAX_WAIT` has passed.
-fn collect(consumer: &mut Consumer<u64>) -> Result<Chunk, RecvError> {
-    let mut chunk = Chunk::default();
-    let mut batch = consumer.recv(CHUNK_SIZE)?;
-    let start = Instant::now();
-
-    loop {
-        chunk.rows.extend(batch.iter().map(|row| *row));
-        chunk.receipts.push(batch.detach());
-
-        let missing = CHUNK_SIZE - chunk.rows.len();
-        if missing == 0 {
-            return Ok(chunk);
-        }
-
-        batch = match consumer.recv_timeout(missing, MAX_WAIT.saturating_sub(start.elapsed())) {
-            Ok(batch) => batch,
-            Err(RecvError::TimedOut | RecvError::Closed) => return Ok(chunk),
-            Err(error) => return Err(error),
-        };
-    }
-}
-
-/// Returns a topic, and the group of the recipe for three writers.
-fn rows_for_three_writers(
-    broker: &Broker,
-    backend: Backend,
-) -> Result<(Topic<u64>, Group<u64>), Error> {
-    let topic = broker.create_topic("t", backend.config())?;
-    let config = GroupConfig::earliest()
-        .order(DeliveryOrder::Shared)
-        .max_in_flight(4 * CHUNK_SIZE)
-        .retry(RetryPolicy::immediate(1).unlimited_attempts());
-    let group = topic.group("database", config)?;
-    Ok((topic, group))
+fn retry_forever() -> GroupConfig<u64> {
+    GroupConfig::earliest().retry(RetryPolicy::immediate(1).unlimited_attempts())
 }
 
 #[test]
-fn lag_reaches_the_batch_size_early_while_another_member_writes() -> TestResult {
+fn writer_of_each_partition_gets_full_batches_and_the_rest_at_the_close() -> TestResult {
     let simulator = Simulator::new(1);
-    let (topic, group) = rows_for_three_writers(simulator.broker(), Backend::Memory)?;
-    let mut busy = group.consumer("busy")?;
-    let mut pausing = group.consumer("pausing")?;
+    let config = TopicConfig::new().partitions(3);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("database", retry_forever())?;
 
-    topic.publish_batch(&mut Vec::from_iter(0..100))?;
-    let _being_written = busy.try_recv(CHUNK_SIZE)?;
-    topic.publish(100)?;
+    let (sender, writes) = mpsc::channel();
+    for name in ["first", "second", "third"] {
+        let sender = sender.clone();
+        group.subscribe_batch(bulk_writer(name), move |rows| Ok(sender.send(rows.len())?))?;
+    }
 
-    assert!(group.lag()? >= CHUNK_SIZE as u64);
-    assert_eq!(pausing.try_recv(CHUNK_SIZE)?.len(), 1);
+    // The writers could take each row as it arrives.
+    for row in 0..750 {
+        topic.publish(row)?;
+        simulator.run_until_idle();
+    }
+    assert_eq!(Vec::from_iter(writes.try_iter()), [100; 6]);
+
+    simulator.broker().close()?;
+    assert_eq!(Vec::from_iter(writes.try_iter()), [50; 3]);
     Ok(())
 }
 
+/// Returns the size of each write of 100 rows, if the first write fails.
+fn writes_around_a_failure(order: DeliveryOrder) -> Result<Vec<usize>, Error> {
+    let simulator = Simulator::new(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("database", retry_forever().order(order))?;
+
+    let (sender, writes) = mpsc::channel();
+    let mut outage = Some("the database is down");
+    group.subscribe_batch(bulk_writer("m"), move |rows| {
+        sender.send(rows.len())?;
+        outage.take().map_or(Ok(()), |error| Err(error.into()))
+    })?;
+
+    topic.publish_batch(&mut Vec::from_iter(0..100))?;
+    simulator.run_until_idle();
+    Ok(writes.try_iter().collect())
+}
+
 #[test]
-fn collector_fills_each_chunk_while_the_writers_are_busy() {
-    with_watchdog(WATCHDOG, || {
-        for backend in BACKENDS {
-            let broker = broker_with_threads(backend)?;
-            let (topic, group) = rows_for_three_writers(&broker, backend)?;
-            let mut consumer = group.consumer("collector")?;
+fn failed_bulk_write_is_retried_as_a_whole_only_in_partition_order() -> TestResult {
+    let writes = writes_around_a_failure(DeliveryOrder::Partition)?;
+    assert_eq!(writes, [100, 100]);
 
-            // Rows arrive ten at a time, and only after the collector has taken the previous ones.
-            let feed = thread::spawn(move || {
-                for end in (10..=400).step_by(10) {
-                    topic
-                        .publish_batch(&mut Vec::from_iter(end - 10..end))
-                        .unwrap();
-                    wait_until(|| group.stats().partitions[0].in_flight == end);
-                }
-                topic.finish();
-            });
-
-            let mut chunks = Vec::new();
-            for start in [0, 100, 200, 300] {
-                let chunk = collect(&mut consumer)?;
-                assert_eq!(chunk.rows, Vec::from_iter(start..start + 100));
-                chunks.push(chunk);
-            }
-            feed.join().unwrap();
-
-            // One write fails after the topic has ended. Only its rows are collected again.
-            for receipt in chunks.remove(1).receipts {
-                receipt.nack("the database is down")?;
-            }
-            let retried = collect(&mut consumer)?;
-            assert_eq!(retried.rows, Vec::from_iter(100..200));
-            chunks.push(retried);
-
-            for receipt in chunks.into_iter().flat_map(|chunk| chunk.receipts) {
-                receipt.ack()?;
-            }
-            assert_eq!(collect(&mut consumer).err(), Some(RecvError::Closed));
-            broker.close()?;
-        }
-        Ok(())
-    });
+    let writes = writes_around_a_failure(DeliveryOrder::Shared)?;
+    assert_eq!(writes[0], 100);
+    assert_eq!(writes[1..], [1; 100]);
+    Ok(())
 }
 
 /// Halts a durable pool at 20 of 100 records, of which 23 is also unsettled, and restarts it.
