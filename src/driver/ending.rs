@@ -26,8 +26,9 @@
 //!
 //! # Why
 //!
-//! A failure comes first. Otherwise the end is clean unless a record still waits for a delivery. The
-//! records in flight do not count, because receipts outlive a consumer that has been told of its end.
+//! A failure comes first. Otherwise the end is clean unless a record still waits for a delivery, and the
+//! caller has not cancelled the consumer. The records in flight do not count, because receipts outlive a
+//! consumer that has been told of its end.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ use crate::error::{Error, RecvError, StorageErrorKind};
 use crate::group::{GroupState, Member, MemberKind, PartitionView, Worker, WorkerEnd};
 use crate::shutdown::LONG_CALL_LIMIT;
 use crate::time::Timestamp;
-use crate::wait::Sleep;
+use crate::wait::{CancellationToken, Sleep};
 
 /// What a scan that has acquired nothing has found in the worker's partitions.
 pub(super) struct EmptyScan {
@@ -70,6 +71,8 @@ pub(super) struct Ending {
     /// Whether the caller can ask again after an error, as that of a receive can. It then learns of a
     /// failure of storage even while its other partitions continue.
     pub(super) can_ask_again: bool,
+    /// The consumer's token. A caller that has cancelled it leaves its backlog on purpose.
+    pub(super) token: Option<CancellationToken>,
     /// Whether the worker is a consumer, and its group or an upstream one can halt.
     can_reach_halt: bool,
     state: State,
@@ -83,6 +86,7 @@ impl Ending {
         Self {
             when: WorkerEnd::NotYet,
             can_ask_again: true,
+            token: None,
             can_reach_halt: group.can_reach_halt() && worker.member.is_consumer(),
             state: State::Running,
             worker,
@@ -92,6 +96,19 @@ impl Ending {
 
     fn member(&self) -> &Member {
         &self.worker.member
+    }
+
+    /// Notes that the worker has found a batch, so a repair or a seek has undone any earlier end.
+    #[inline]
+    pub(super) fn resume(&mut self) {
+        if !matches!(self.state, State::Running) {
+            self.forget_end();
+        }
+    }
+
+    #[cold]
+    fn forget_end(&mut self) {
+        self.state = State::Running;
     }
 
     /// Decides whether the worker waits or ends, after a `scan` of its `readers`.
@@ -107,13 +124,18 @@ impl Ending {
 
     #[cold]
     fn wait_or_end(&mut self, scan: EmptyScan, readers: &[PartitionReader]) -> NoRecords {
-        let deadline = self.receipt_deadline(readers);
+        // A close makes a stored group wait for a moment, which must not undo a clean end.
+        let is_still_closed = self.reason() == Some(&RecvError::Closed)
+            && readers.iter().all(|reader| reader.view().is_finished());
+        let are_finished = scan.are_finished || is_still_closed;
+
+        let deadline = self.receipt_deadline(scan.has_calls, readers);
         let is_overdue = deadline.is_some_and(|time| self.group.runtime().clock.now() >= time);
 
         let has_ended = match self.when {
             WorkerEnd::NotYet => false,
-            WorkerEnd::WhenFinished => (scan.are_finished || is_overdue) && self.try_finish(),
-            WorkerEnd::WhenIdle => (scan.are_finished && self.try_finish()) || !scan.has_calls,
+            WorkerEnd::WhenFinished => (are_finished || is_overdue) && self.try_finish(),
+            WorkerEnd::WhenIdle => (are_finished && self.try_finish()) || !scan.has_calls,
         };
 
         let stop = self.stopping_failure(readers);
@@ -124,7 +146,7 @@ impl Ending {
             _ if is_over => self.end(stop, readers),
             (_, Some(deadline)) => NoRecords::Empty(Sleep::until(scan.until.min(deadline))),
             (_, None) => {
-                self.state = State::Running;
+                self.forget_end();
                 NoRecords::Empty(Sleep::until(scan.until))
             }
         }
@@ -133,14 +155,14 @@ impl Ending {
     /// Returns `true` if an upstream group may have ended the consumer since its last scan. Such an
     /// event wakes only the entries that were armed before it, so a worker asks this before it sleeps.
     #[inline]
-    pub(super) fn may_have_changed(&self, readers: &[PartitionReader]) -> bool {
+    pub(super) fn may_have_changed(&self, has_calls: bool, readers: &[PartitionReader]) -> bool {
         if self.has_halts_ahead() && self.stopping_failure(readers).is_some() {
             return true;
         }
 
         self.when == WorkerEnd::WhenFinished
             && matches!(self.state, State::Running)
-            && self.has_only_receipts(readers)
+            && self.has_only_receipts(has_calls, readers)
     }
 
     /// Returns `true` if a worker whose partitions are finished can end now.
@@ -164,20 +186,25 @@ impl Ending {
     }
 
     /// Returns `true` if all records that remain are in flight, and the consumer's caller has receipts
-    /// for some of them. `run` settles its own, so it waits for those.
+    /// for some of them. `run` waits for its calls instead.
     #[cold]
-    fn has_only_receipts(&self, readers: &[PartitionReader]) -> bool {
+    fn has_only_receipts(&self, has_calls: bool, readers: &[PartitionReader]) -> bool {
         let mut views = readers.iter().map(PartitionReader::view);
 
-        !self.member().has_handler()
+        !has_calls
+            && self.member().is_consumer()
             && self.has_receipts()
             && views.all(|view| view.has_delivered_all() || view.is_finished())
     }
 
     /// If the topic has ended and the consumer [has only receipts](Self::has_only_receipts), returns
     /// when it stops waiting for those.
-    fn receipt_deadline(&mut self, readers: &[PartitionReader]) -> Option<Timestamp> {
-        if self.when != WorkerEnd::WhenFinished || !self.has_only_receipts(readers) {
+    fn receipt_deadline(
+        &mut self,
+        has_calls: bool,
+        readers: &[PartitionReader],
+    ) -> Option<Timestamp> {
+        if self.when != WorkerEnd::WhenFinished || !self.has_only_receipts(has_calls, readers) {
             return None;
         }
 
@@ -285,8 +312,9 @@ impl Ending {
         match failure {
             Some(Error::Halted(halt)) => RecvError::Halted(halt),
             Some(Error::Storage(error)) => RecvError::Storage(error.kind()),
-            _ if unacked > 0 => RecvError::Incomplete { unacked },
-            _ => RecvError::Closed,
+            _ if unacked == 0 => RecvError::Closed,
+            _ if self.token.iter().any(CancellationToken::is_cancelled) => RecvError::Cancelled,
+            _ => RecvError::Incomplete { unacked },
         }
     }
 
