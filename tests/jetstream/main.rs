@@ -11,6 +11,7 @@ mod administration;
 mod backends;
 mod chaos;
 mod conformance;
+mod endings;
 mod failover;
 mod failures;
 mod fixture;

@@ -1,5 +1,6 @@
 //! Waiting for several consumers with `Select`, and in an event loop with `EventFd`.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -9,10 +10,11 @@ use ringlog::select::Select;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Broker, CancellationToken, Consumer, GroupConfig, RecvError, RetryPolicy, Topic, TopicConfig,
+    Broker, CancellationToken, Consumer, Error, GroupConfig, RecvError, RetryPolicy, Topic,
+    TopicConfig,
 };
 
-use crate::support::{TestResult, WATCHDOG, consume, secs, threaded_broker};
+use crate::support::{TestResult, WATCHDOG, at, consume, secs, threaded_broker, wait_until};
 
 fn topic_with_consumer<T: Clone + Send + Sync + 'static>(
     broker: &Broker,
@@ -93,6 +95,137 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
 }
 
 // B-8, B-34
+/// Returns a consumer that has halted at its only record, and the topic.
+fn halted_consumer(broker: &Broker, name: &str) -> Result<(Topic<u64>, Consumer<u64>), Error> {
+    let (topic, mut consumer) = topic_with_consumer(broker, name, GroupConfig::stage());
+
+    topic.publish(7)?;
+    consumer.try_recv(1)?.nack("failed")?;
+    Ok((topic, consumer))
+}
+
+/// Returns a consumer whose group has been deleted with this number of records.
+fn deleted_consumer(broker: &Broker, name: &str, records: u64) -> Result<Consumer<u64>, Error> {
+    let (topic, consumer) = topic_with_consumer(broker, name, GroupConfig::earliest());
+
+    topic.publish_batch(&mut (0..records).collect())?;
+    topic.find_group("group")?.delete()?;
+    Ok(consumer)
+}
+
+// R13
+#[test]
+fn failed_consumer_is_returned_until_a_receive_has_reported_its_error() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let (_topic, halted) = halted_consumer(broker, "halted")?;
+    let deleted = deleted_consumer(broker, "deleted", 2)?;
+    let (open, mut other) = topic_with_consumer(broker, "open", GroupConfig::earliest());
+
+    let mut errors = Vec::new();
+    for mut failed in [halted, deleted] {
+        let mut select = Select::new();
+        for _ in 0..2 {
+            let ready = select.ready_timeout(&mut [&mut other, &mut failed], secs(1));
+            assert_eq!(ready, Ok(1));
+        }
+        errors.push(failed.try_recv(1).unwrap_err());
+
+        let ready = select.ready_timeout(&mut [&mut other, &mut failed], secs(1));
+        assert_eq!(ready, Err(RecvError::TimedOut));
+        let ready = select.try_ready(&mut [&mut other, &mut failed]);
+        assert_eq!(ready, Err(RecvError::Empty));
+
+        open.publish(7)?;
+        assert_eq!(select.try_ready(&mut [&mut other, &mut failed]), Ok(0));
+        assert_eq!(consume(&mut other), [7]);
+    }
+
+    assert_matches!(
+        errors[..],
+        [
+            RecvError::Halted(_),
+            RecvError::Incomplete { unacked: 2, .. }
+        ]
+    );
+    Ok(())
+}
+
+#[test]
+fn loop_that_ignores_receive_errors_ends_with_the_first_failure() -> TestResult {
+    for is_halted_first in [true, false] {
+        let simulator = Simulator::new(0);
+        let broker = simulator.broker();
+        let mut closed = deleted_consumer(broker, "closed", 0)?;
+        let (_topic, mut first) = halted_consumer(broker, "halted")?;
+        let mut second = deleted_consumer(broker, "deleted", 2)?;
+        if !is_halted_first {
+            std::mem::swap(&mut first, &mut second);
+        }
+
+        let mut select = Select::new();
+        let mut errors = Vec::new();
+        let end = loop {
+            match select.ready_timeout(&mut [&mut closed, &mut first, &mut second], secs(1)) {
+                Ok(1) => errors.push(first.try_recv(1).unwrap_err()),
+                Ok(2) => errors.push(second.try_recv(1).unwrap_err()),
+                other => break other,
+            }
+            assert!(errors.len() <= 2, "{errors:?}");
+        };
+
+        assert_eq!(errors.len(), 2);
+        assert_eq!(matches!(errors[0], RecvError::Halted(_)), is_halted_first);
+        assert_eq!(end, Err(errors[0].clone()));
+
+        let ready = select.try_ready(&mut [&mut closed, &mut first, &mut second]);
+        assert_eq!(ready, end);
+    }
+    Ok(())
+}
+
+#[test]
+fn skipped_consumer_is_returned_again_after_a_repair_and_at_its_next_halt() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let (topic, mut halted) = halted_consumer(broker, "halted")?;
+    let (_open, mut idle) = topic_with_consumer::<u64>(broker, "idle", GroupConfig::earliest());
+    let mut select = Select::new();
+
+    for _ in 0..2 {
+        assert_eq!(select.try_ready(&mut [&mut idle, &mut halted]), Ok(1));
+        assert_matches!(halted.try_recv(1), Err(RecvError::Halted(_)));
+        let ready = select.ready_timeout(&mut [&mut idle, &mut halted], secs(1));
+        assert_eq!(ready, Err(RecvError::TimedOut));
+
+        assert!(topic.find_group("group")?.retry_now(at(0, 0))?);
+        let ready = select.ready_timeout(&mut [&mut idle, &mut halted], secs(1));
+        assert_eq!(ready, Ok(1));
+        halted.try_recv(1)?.nack("failed")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn parked_select_is_woken_by_an_upstream_halt() -> TestResult {
+    let (clock, broker) = manual_broker();
+    let (topic, mut upstream) = topic_with_consumer(&broker, "t", GroupConfig::<u64>::stage());
+    let stage = topic.group("stage", GroupConfig::stage().after(["group"]))?;
+    let mut consumer = stage.consumer("member")?;
+    topic.publish(7)?;
+
+    let waiter = thread::spawn(move || {
+        let ready = Select::new().ready_timeout(&mut [&mut consumer], secs(1));
+        (ready, consumer.try_recv(1).err())
+    });
+    clock.wait_for_sleepers(1);
+    upstream.try_recv(1)?.nack("failed")?;
+
+    wait_until(|| waiter.is_finished());
+    assert_matches!(waiter.join().unwrap(), (Ok(0), Some(RecvError::Halted(_))));
+    Ok(())
+}
+
 #[test]
 fn simulated_wait_ends_at_timeout_lease_expiry_and_backoff() -> TestResult {
     let simulator = Simulator::new(0);
