@@ -11,15 +11,10 @@
 
 use std::mem;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use crate::stats::BrokerState;
 use crate::sync::Mutex;
 use crate::wait::CancellationToken;
-
-/// How long a close waits without progress while a member holds records. At the end of its topic, a
-/// consumer waits as long for its own receipts.
-pub(crate) const LONG_CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// The signals of one broker.
 #[derive(Default)]

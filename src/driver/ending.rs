@@ -35,8 +35,9 @@ use std::sync::Arc;
 use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
 use crate::error::{Error, RecvError, StorageErrorKind};
-use crate::group::{GroupState, Member, MemberKind, PartitionView, Worker, WorkerEnd};
-use crate::shutdown::LONG_CALL_LIMIT;
+use crate::group::{
+    GroupState, LONG_CALL_LIMIT, Member, MemberKind, PartitionView, Worker, WorkerEnd,
+};
 use crate::time::Timestamp;
 use crate::wait::{CancellationToken, Sleep};
 
@@ -257,6 +258,9 @@ impl Ending {
     /// first one.
     #[cold]
     fn stopping_failure(&self, readers: &[PartitionReader]) -> Option<Error> {
+        // A standby waits until the member that has the partitions leaves.
+        let first = readers.first()?;
+
         // All partitions get the cheap check first, so that a failed one does not slow the others.
         let may_have_failed =
             |view: PartitionView<'_>| view.has_halt_ahead() || view.storage_error().is_some();
@@ -274,8 +278,7 @@ impl Ending {
             return None;
         }
 
-        let own = readers.iter().map(PartitionReader::view);
-        failure_of(own.chain(self.readable()).next()?)
+        failure_of(first.view())
     }
 }
 

@@ -191,23 +191,21 @@ impl PartitionReader {
             .min(self.prefetch())
             .min(own_capacity.unwrap_or(u64::MAX));
 
-        // The records that are still in flight use up part of the ring.
-        let ring_end = self.cursor.sequence().offset() + self.log.ring().capacity();
+        // The records that are still in flight use up part of the ring. The buffer of a remote
+        // partition also has a limit in bytes.
+        let log_end = if self.log.external().is_some_and(|log| log.records.is_full()) {
+            self.available_end()
+        } else {
+            self.cursor.sequence().offset() + self.log.ring().capacity()
+        };
 
-        let end = first.saturating_add(len).min(ring_end);
+        let end = first.saturating_add(len).min(log_end);
         end.min(next.offsets.end).max(first + 1)
     }
 
     /// Returns the end of the records that count towards a batch.
     fn available_end(&self) -> u64 {
-        let end = self.log.ring().end();
-
-        // A batch that is full on the server must not wait, because the buffer may have no room for
-        // the rest of it.
-        if self.log.is_remote() {
-            return end;
-        }
-        end.min(self.view().upstream().limit())
+        self.log.ring().end().min(self.view().upstream().limit())
     }
 
     /// Returns `true` if a publisher has claimed `offset`, and has yet to write its record.

@@ -421,6 +421,10 @@ impl ReadStored for Arc<Buffer> {
         Ok(None)
     }
 
+    fn is_full(&self) -> bool {
+        self.state.lock().active_bytes >= MAX_ACTIVE_BYTES
+    }
+
     fn check_session(&self, high_watermark: &GatingSequence) -> bool {
         let state = self.state.lock();
         if state.may_deliver() {

@@ -3,11 +3,13 @@
 pub(crate) mod retry;
 #[cfg(feature = "admin")]
 pub(crate) mod seek_plan;
+mod timing;
 
 use std::time::Duration;
 
 use crate::time::Timestamp;
 pub(crate) use retry::RetryPolicy;
+pub(crate) use timing::Timing;
 
 /// Where a group starts reading, or where a seek takes it.
 ///
@@ -151,7 +153,7 @@ pub enum Overflow {
     /// records. A record that waits for its key is also dropped if the topic overwrites it.
     ///
     /// The group cannot halt. If the topic overwrites a failed record before its retry, that becomes a
-    /// [dead letter](crate::DeadLetter) without a payload, which the group's hook or the close reports.
+    /// [dead letter](crate::DeadLetter), which the group's hook or the close reports. It may lack its payload.
     ///
     /// If the group filters, publishers instead clone its records, as they do for
     /// [`DropNewest`](Self::DropNewest). Such a group cannot seek.

@@ -11,30 +11,11 @@
 mod linger;
 mod ticks;
 
-use std::time::Duration;
-
-use crate::error::Error;
+use crate::policy::Timing;
 use crate::time::Clock;
 use crate::wait::CancellationToken;
 pub(super) use linger::Linger;
 pub(super) use ticks::Ticks;
-
-/// The settings that make a member's batches depend on the time.
-#[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Timing {
-    pub(crate) linger: Option<Duration>,
-    pub(crate) tick: Option<Duration>,
-}
-
-impl Timing {
-    /// Checks that a member which passes on single records can apply the settings.
-    pub(crate) fn validate_for_single_records(self) -> Result<(), Error> {
-        let reason = "it needs batches, so use `subscribe_batch`, `for_each_batch` or a receive";
-
-        Error::require(self.linger.is_none(), "linger", reason)?;
-        Error::require(self.tick.is_none(), "tick", reason)
-    }
-}
 
 /// What a reader remembers for its member's [`Timing`].
 #[derive(Clone)]
