@@ -18,7 +18,7 @@ pub(super) enum Chooser {
     InTurn { next: usize },
 
     /// The levels of a topic with priorities, by their weights.
-    ByWeight(FairQueue),
+    ByWeight(Box<FairQueue>),
 
     /// In turn among the active partitions, for a worker that has too many to try all.
     AmongActive(Box<ActivePartitions>),
@@ -31,7 +31,7 @@ impl Chooser {
         if weights.is_empty() {
             Self::InTurn { next: 0 }
         } else {
-            Self::ByWeight(FairQueue::new(weights))
+            Self::ByWeight(Box::new(FairQueue::new(weights)))
         }
     }
 

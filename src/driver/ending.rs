@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
+use super::presence::Presence;
 use crate::error::{Error, RecvError, StorageErrorKind};
 use crate::group::{
     GroupState, LONG_CALL_LIMIT, Member, MemberKind, PartitionView, Worker, WorkerEnd,
@@ -72,13 +73,11 @@ pub(super) struct Ending {
     /// Whether the caller can ask again after an error, as that of a receive can. It then learns of a
     /// failure of storage even while its other partitions continue.
     pub(super) can_ask_again: bool,
-    /// The consumer's token. A caller that has cancelled it leaves its backlog on purpose.
-    pub(super) token: Option<CancellationToken>,
     /// Whether the worker is a consumer, and its group or an upstream one can halt.
     can_reach_halt: bool,
     state: State,
-    worker: Arc<Worker>,
-    group: Arc<GroupState>,
+    /// Keeps the worker in its group. Its readers and receipts share this.
+    pub(super) presence: Arc<Presence>,
 }
 
 /// When a worker ends.
@@ -87,16 +86,18 @@ impl Ending {
         Self {
             when: WorkerEnd::NotYet,
             can_ask_again: true,
-            token: None,
             can_reach_halt: group.can_reach_halt() && worker.member.is_consumer(),
             state: State::Running,
-            worker,
-            group,
+            presence: Presence::new(group, worker),
         }
     }
 
     fn member(&self) -> &Member {
-        &self.worker.member
+        &self.presence.worker.member
+    }
+
+    fn group(&self) -> &GroupState {
+        &self.presence.group
     }
 
     /// Notes that the worker has found a batch, so a repair or a seek has undone any earlier end.
@@ -131,7 +132,7 @@ impl Ending {
         let are_finished = scan.are_finished || is_still_closed;
 
         let deadline = self.receipt_deadline(scan.has_calls, readers);
-        let is_overdue = deadline.is_some_and(|time| self.group.runtime().clock.now() >= time);
+        let is_overdue = deadline.is_some_and(|time| self.group().runtime().clock.now() >= time);
 
         let has_ended = match self.when {
             WorkerEnd::NotYet => false,
@@ -169,16 +170,16 @@ impl Ending {
     /// Returns `true` if a worker whose partitions are finished can end now.
     fn try_finish(&self) -> bool {
         let member = self.member();
-        let membership = &self.group.membership;
+        let membership = &self.group().membership;
 
         if member.kind != MemberKind::PushPerPartition || member.is_stopping() {
-            return membership.try_finish(&self.worker);
+            return membership.try_finish(&self.presence.worker);
         }
 
         // A worker that leaves stops its whole member, so only the last one to finish may do that.
         let partitions = membership.partitions_of(member);
-        let is_finished = |&partition: &u32| self.group.partition(partition).is_finished();
-        if !partitions.iter().all(is_finished) || !membership.try_finish(&self.worker) {
+        let is_finished = |&partition: &u32| self.group().partition(partition).is_finished();
+        if !partitions.iter().all(is_finished) || !membership.try_finish(&self.presence.worker) {
             return false;
         }
 
@@ -210,9 +211,9 @@ impl Ending {
         }
 
         // A group that halts makes no retries, and an end that is known stays.
-        let now = self.group.runtime().clock.now();
+        let now = self.group().runtime().clock.now();
         let has_ended = matches!(self.state, State::Ended(_) | State::Reported(_));
-        if has_ended || self.group.settings.window.halts_on_failure {
+        if has_ended || self.group().settings.window.halts_on_failure {
             return Some(now);
         }
 
@@ -236,7 +237,7 @@ impl Ending {
     }
 
     fn has_receipts(&self) -> bool {
-        self.group.has_records_in_flight(self.member())
+        self.group().has_records_in_flight(self.member())
     }
 }
 
@@ -244,7 +245,7 @@ impl Ending {
 impl Ending {
     /// Returns the partitions that the member could be assigned.
     fn readable(&self) -> impl Iterator<Item = PartitionView<'_>> {
-        let views = self.group.views();
+        let views = self.group().views();
         views.filter(|view| self.member().may_read(view.index))
     }
 
@@ -293,7 +294,9 @@ impl Ending {
         let reason = self.explain(failure, readers);
         if self.reason() != Some(&reason) {
             if matches!(reason, RecvError::Halted(_)) {
-                self.group.membership.wake_workers_except(&self.worker);
+                self.group()
+                    .membership
+                    .wake_workers_except(&self.presence.worker);
             }
             self.state = State::Ended(reason);
         }
@@ -315,9 +318,8 @@ impl Ending {
         match failure {
             Some(Error::Halted(halt)) => RecvError::Halted(halt),
             Some(Error::Storage(error)) => RecvError::Storage(error.kind()),
-            _ if unacked == 0 => RecvError::Closed,
-            _ if self.token.iter().any(CancellationToken::is_cancelled) => RecvError::Cancelled,
-            _ => RecvError::Incomplete { unacked },
+            _ if unacked > 0 => RecvError::Incomplete { unacked },
+            _ => RecvError::Closed,
         }
     }
 
@@ -328,7 +330,7 @@ impl Ending {
     ) -> impl Iterator<Item = PartitionView<'_>> {
         let last = self.member().last_partitions();
 
-        self.group.views().filter(move |view| match last {
+        self.group().views().filter(move |view| match last {
             Some(last) => last.binary_search(&view.index).is_ok(),
             None => readers
                 .binary_search_by_key(&view.index, |reader| reader.partition)
@@ -346,11 +348,15 @@ impl Ending {
 
     /// Returns the error of a receive whose fetch has just failed with `reason`.
     #[inline]
-    pub(super) fn report(&mut self, reason: NoRecords) -> RecvError {
+    pub(super) fn report(
+        &mut self,
+        reason: NoRecords,
+        token: Option<&CancellationToken>,
+    ) -> RecvError {
         match reason {
             NoRecords::Empty(_) | NoRecords::Ready | NoRecords::Unfinished => RecvError::Empty,
             NoRecords::Storage(kind) => RecvError::Storage(kind),
-            NoRecords::Closed => self.report_end(),
+            NoRecords::Closed => unless_cancelled(self.report_end(), token),
         }
     }
 
@@ -369,7 +375,12 @@ impl Ending {
     }
 
     /// Returns the result of a driver whose last receive has failed with `end`.
-    pub(super) fn outcome(&self, end: RecvError, readers: &[PartitionReader]) -> Result<(), Error> {
+    pub(super) fn outcome(
+        &self,
+        end: RecvError,
+        readers: &[PartitionReader],
+        token: Option<&CancellationToken>,
+    ) -> Result<(), Error> {
         // The last calls of `run` may have failed since that receive.
         let end = match end {
             RecvError::Closed | RecvError::Incomplete { .. } => self.explain(None, readers),
@@ -382,9 +393,31 @@ impl Ending {
             return Err(error);
         }
 
-        match end {
+        match unless_cancelled(end, token) {
             RecvError::Closed | RecvError::Cancelled => Ok(()),
             end => Err(end.into()),
         }
+    }
+
+    /// Makes the worker leave its group. It must have no readers.
+    pub(super) fn leave(&self) {
+        // A caller that knows of the end settles its last receipts afterwards. The worker then leaves
+        // with the last of those.
+        if self.is_reported() && Arc::strong_count(&self.presence) > 1 {
+            self.group().stop_member(self.member());
+        } else {
+            self.presence.leave();
+        }
+    }
+}
+
+/// Returns `end`, unless the caller has left the remaining records on purpose.
+#[cold]
+fn unless_cancelled(end: RecvError, token: Option<&CancellationToken>) -> RecvError {
+    let is_cancelled = token.is_some_and(CancellationToken::is_cancelled);
+
+    match end {
+        RecvError::Incomplete { .. } if is_cancelled => RecvError::Cancelled,
+        end => end,
     }
 }

@@ -30,13 +30,12 @@ impl PartitionReader {
         scan_budget: u64,
     ) -> Result<(), NoRecords> {
         let is_cancelled = timer.is_cancelled();
-        let now = self.group.runtime().clock.now();
-
         let linger = timer.linger.as_mut().filter(|_| !is_cancelled);
         let Some(ticks) = timer.ticks.as_mut().filter(|_| !is_cancelled) else {
-            return self.acquire_after_linger(linger, max, scan_budget, now);
+            return self.acquire_after_linger(linger, max, scan_budget);
         };
 
+        let now = self.group.runtime().clock.now();
         if now >= ticks.due && !self.may_tick() {
             ticks.advance(now);
         }
@@ -45,7 +44,7 @@ impl PartitionReader {
             return self.acquire_tick(ticks, max, now);
         }
 
-        match self.acquire_after_linger(linger, max, scan_budget, now) {
+        match self.acquire_after_linger(linger, max, scan_budget) {
             Ok(()) => {
                 ticks.was_last = false;
                 Ok(())
@@ -103,12 +102,11 @@ impl PartitionReader {
         linger: Option<&mut Linger>,
         max: u64,
         scan_budget: u64,
-        now: Timestamp,
     ) -> Result<(), NoRecords> {
         if let Some(linger) = linger.filter(|_| self.may_linger())
             && let Some(next) = self.next_batch(scan_budget)?
         {
-            self.wait_until_full(linger, next, max, now)?;
+            self.wait_until_full(linger, next, max)?;
         }
 
         self.acquire_now(max, scan_budget)
@@ -140,6 +138,11 @@ impl PartitionReader {
             Err(reason) => return Err(reason),
         }
 
+        // A batch ends with the known keys, and that check has hashed only the first few.
+        if let Some(keys) = &mut self.keys {
+            keys.clear();
+        }
+
         let next = self.cursor.inspect(|progress| progress.window.next_batch());
 
         // Another member may have taken the record since the check.
@@ -155,7 +158,6 @@ impl PartitionReader {
         linger: &mut Linger,
         next: NextBatch,
         max: u64,
-        now: Timestamp,
     ) -> Result<(), NoRecords> {
         let first = next.offsets.start;
         let full_end = self.full_end(&next, linger.wanted(max));
@@ -169,6 +171,9 @@ impl PartitionReader {
             self.end_borrow_and_drop_copies();
             return Err(self.wait_for(WakeOn::record(first)));
         }
+
+        // The clock is read last, so that a wait cannot begin before its record was there.
+        let now = self.group.runtime().clock.now();
 
         match linger.deadline(first..end, full_end, now) {
             Some(due) if now < next.retry_due => Err(self.wait_for(WakeOn {

@@ -12,7 +12,7 @@ struct State {
     /// The topic of each publish that is waiting for capacity on behalf of the group.
     waiting: Vec<Backpressure>,
     /// The record that was deferred last, and the topic that refused its output.
-    deferred: Option<(Position, Backpressure)>,
+    deferred: Option<Box<(Position, Backpressure)>>,
 }
 
 impl FullTopics {
@@ -33,7 +33,7 @@ impl FullTopics {
     }
 
     pub(super) fn note_deferral(&self, record: Position, topic: &Backpressure) {
-        self.0.lock().deferred = Some((record, topic.clone()));
+        self.0.lock().deferred = Some(Box::new((record, topic.clone())));
     }
 
     /// Returns the topics in which the group's publishes are waiting.
@@ -45,6 +45,6 @@ impl FullTopics {
     /// Returns the record that was deferred last, and the topic that refused its output.
     #[cfg(feature = "admin")]
     pub(crate) fn last_deferral(&self) -> Option<(Position, Backpressure)> {
-        self.0.lock().deferred.clone()
+        self.0.lock().deferred.as_deref().cloned()
     }
 }

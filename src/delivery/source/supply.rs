@@ -21,6 +21,12 @@ pub(crate) struct KeyHashes {
 }
 
 impl KeyHashes {
+    /// Forgets all hashes, and keeps their memory.
+    pub(crate) fn clear(&mut self) {
+        self.hashes.clear();
+        self.failure = None;
+    }
+
     /// Returns the offset after the last record for which the key function was called.
     pub(crate) fn end(&self) -> u64 {
         let hashed_end = self.first_offset + self.hashes.len() as u64;

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::failures::Failures;
 use super::spans::{Class, Deferral, Spans, State};
 use crate::delivery::config::WindowConfig;
 use crate::time::Timestamp;
@@ -64,14 +65,14 @@ impl Eligible {
         spans: &Spans,
         config: &WindowConfig,
         holds_postponed: bool,
-        rejected_end: u64,
+        failures: Option<&Failures>,
         room: u64,
         now: Timestamp,
     ) -> Self {
         let only_new = Self::new(spans.next()..spans.next(), room);
 
         if spans.has(Class::Pending) {
-            only_new.with_pending_spans(spans, config, holds_postponed, rejected_end, now)
+            only_new.with_pending_spans(spans, config, holds_postponed, failures, now)
         } else {
             only_new
         }
@@ -83,10 +84,11 @@ impl Eligible {
         spans: &Spans,
         config: &WindowConfig,
         holds_postponed: bool,
-        rejected_end: u64,
+        failures: Option<&Failures>,
         now: Timestamp,
     ) -> Self {
         let assigns_blame = config.retry.max_attempts().is_some() || config.halts_on_failure;
+        let rejected_end = failures.map_or(0, |failures| failures.rejected_end);
 
         let mut found: Option<Range<u64>> = None;
         let mut next_due = Timestamp::MAX;

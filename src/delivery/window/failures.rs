@@ -71,6 +71,10 @@ pub(super) struct Failures {
     pub(super) changes: u64,
     /// The error of the records that wait for their retry in the window, and not in the retry queue.
     pub(super) error_in_window: Option<Arc<LastError>>,
+    /// The offset and the error of a [tick](super::halting#ticks) that has halted the window.
+    pub(super) tick: Option<(u64, Arc<LastError>)>,
+    /// The end of the last records that were [rejected together](super::Window::limit_rejection).
+    pub(super) rejected_end: u64,
     /// The result of the last call of [`share`](Self::share).
     shared_error: Option<Arc<LastError>>,
 }
