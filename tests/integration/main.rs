@@ -20,4 +20,5 @@ mod shutdown;
 mod stages;
 mod stress;
 mod support;
+mod timers;
 mod user_code;

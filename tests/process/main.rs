@@ -11,6 +11,7 @@ mod real_time;
 mod seccomp;
 mod suspension;
 mod table;
+mod timers;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

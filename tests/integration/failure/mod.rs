@@ -8,6 +8,7 @@ mod leases;
 mod postpone;
 mod queue_limits;
 mod redrive;
+mod rejected_batches;
 mod retry;
 mod retry_control;
 mod retry_queue;

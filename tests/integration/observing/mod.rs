@@ -4,6 +4,7 @@ mod admin;
 mod diagnosis;
 mod key_search;
 mod metrics;
+mod own_receipts;
 mod seek_plans;
 mod serialization;
 mod test_handlers;

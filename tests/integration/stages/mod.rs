@@ -7,4 +7,5 @@ mod late_start;
 mod lost_wakeups;
 mod outputs;
 mod retries;
+mod stateful;
 mod wakeups;
