@@ -5,63 +5,117 @@
 
 use std::fmt;
 
-use crate::history::{Call, History, Seen};
+use crate::history::{Call, End, History, Seen};
 use crate::scenario::{
     Driver, GroupOp, MemberOp, Op, Scenario, Settings, Settlement, TableOp, TopicKind, Wait,
 };
 
 /// Decides whether a call that has had an effect has used a feature.
-type Uses = fn(&Settings, &Call) -> bool;
+type Uses = fn(&Settings, &History, &Call) -> bool;
 
 const FEATURES: &[(&str, Uses)] = &[
-    ("pull consumer", |s, call| drives(s, call, Driver::Pull)),
-    ("handler", |s, call| drives(s, call, Driver::Handler)),
-    ("batch handler", |s, call| {
+    ("pull consumer", |s, _, call| drives(s, call, Driver::Pull)),
+    ("handler", |s, _, call| drives(s, call, Driver::Handler)),
+    ("batch handler", |s, _, call| {
         drives(s, call, Driver::BatchHandler)
     }),
-    ("stream", |s, call| drives(s, call, Driver::Stream)),
-    ("run", |s, call| drives(s, call, Driver::Run)),
-    ("stage", |s, call| match call.op {
+    ("stream", |s, _, call| drives(s, call, Driver::Stream)),
+    ("run", |s, _, call| drives(s, call, Driver::Run)),
+    ("stage", |s, _, call| match call.op {
         Op::Member(id, MemberOp::Work(..)) => !s.groups[id.group].after.is_empty(),
         _ => false,
     }),
-    ("blocking receive", |_, call| {
+    ("blocking receive", |_, _, call| {
         matches!(call.op, Op::Member(_, MemberOp::Recv))
     }),
-    ("select", |_, call| matches!(call.op, Op::Select { .. })),
-    ("receipt", |_, call| matches!(call.op, Op::Receipt(..))),
-    ("ack_through of a receipt", |_, call| {
+    ("select", |_, _, call| matches!(call.op, Op::Select { .. })),
+    ("receipt", |_, _, call| matches!(call.op, Op::Receipt(..))),
+    ("ack_through of a receipt", |_, _, call| {
         matches!(call.op, Op::Receipt(_, Settlement::AckThrough))
     }),
-    ("ack_through of a consumer", |_, call| {
+    ("ack_through of a consumer", |_, _, call| {
         matches!(call.op, Op::Member(_, MemberOp::AckThrough))
     }),
-    ("seek", |_, call| {
+    ("seek", |_, _, call| {
         matches!(call.op, Op::Group(_, GroupOp::Seek(..)))
     }),
-    ("redrive", |_, call| {
+    ("redrive", |_, _, call| {
         matches!(call.op, Op::Group(_, GroupOp::Redrive))
     }),
-    ("new group", |_, call| {
+    ("new group", |_, _, call| {
         matches!(call.op, Op::Group(_, GroupOp::Create))
     }),
-    ("delayed record", |_, call| {
+    ("delayed record", |_, _, call| {
         matches!(call.op, Op::PublishDelayed(_))
     }),
-    ("table", |_, call| call.op == Op::Table(TableOp::Update)),
-    ("durable stage", |s, call| match call.op {
+    ("table", |_, _, call| call.op == Op::Table(TableOp::Update)),
+    ("durable stage", |s, _, call| match call.op {
         Op::Member(id, MemberOp::Work(..)) => {
             s.kind == TopicKind::Durable && !s.groups[id.group].after.is_empty()
         }
         _ => false,
     }),
-    ("publish that waits for the disk", |s, call| {
+    ("clean end", |_, _, call| {
+        call.result == Seen::Ended(End::Clean)
+    }),
+    ("end at the group's own halt", |_, _, call| {
+        halt_of(call).is_some_and(|(own, halted)| halted == own)
+    }),
+    ("end at an upstream halt", |_, _, call| {
+        halt_of(call).is_some_and(|(own, halted)| halted != own)
+    }),
+    ("incomplete end", |_, _, call| {
+        matches!(call.result, Seen::Ended(End::Incomplete { .. }))
+    }),
+    ("publish that waits for the disk", |s, _, call| {
         s.confirms && call.op == Op::Poll(Wait::Publish)
     }),
-    ("close of a durable topic", |s, call| {
+    ("close of a durable topic", |s, _, call| {
         s.kind == TopicKind::Durable && call.op == Op::Poll(Wait::Close)
     }),
+    ("full batch after a linger", |s, history, call| {
+        lingered(s, history, call).is_some_and(|(len, full)| len == full)
+    }),
+    ("short batch after a linger", |s, history, call| {
+        lingered(s, history, call).is_some_and(|(len, full)| (1..full).contains(&len))
+    }),
+    ("tick of a consumer", |s, history, call| {
+        drives(s, call, Driver::Pull) && has_tick(history, call)
+    }),
+    ("tick of a handler", |s, history, call| {
+        drives(s, call, Driver::BatchHandler) && has_tick(history, call)
+    }),
+    ("failed tick", |_, history, call| {
+        let mut failures = history.ticks.iter().filter_map(|tick| tick.failure);
+        failures.any(|failure| failure.overlaps(call.span.start, call.span.end))
+    }),
 ];
+
+/// If the call's member has ended at a halt, returns its group and the one that has halted.
+fn halt_of(call: &Call) -> Option<(usize, usize)> {
+    match (call.op, &call.result) {
+        (Op::Member(id, _), &Seen::Ended(End::Halted { group, .. })) => Some((id.group, group)),
+        _ => None,
+    }
+}
+
+/// If the call's member lingers, returns the number of its records and that of a full batch.
+fn lingered(settings: &Settings, history: &History, call: &Call) -> Option<(usize, usize)> {
+    let Op::Member(id, _) = call.op else {
+        return None;
+    };
+    let linger = settings.linger(id)?;
+
+    let deliveries = history.deliveries.iter().filter(|it| it.group == id.group);
+    let received = deliveries.filter(|it| it.span.overlaps(call.span.start, call.span.end));
+    Some((received.count(), linger.batch))
+}
+
+fn has_tick(history: &History, call: &Call) -> bool {
+    let mut ticks = history.ticks.iter();
+
+    ticks.any(|tick| tick.span.overlaps(call.span.start, call.span.end))
+}
 
 fn drives(settings: &Settings, call: &Call, driver: Driver) -> bool {
     matches!(call.op, Op::Member(id, MemberOp::Work(..)) if settings.driver(id) == driver)
@@ -82,7 +136,7 @@ impl Coverage {
         let of_actors = history.calls.iter().filter(|call| call.actor.is_some());
         for call in of_actors.filter(|call| call.result != Seen::Nothing) {
             for ((_, uses), count) in FEATURES.iter().zip(&mut self.scenarios) {
-                if uses(&scenario.settings, call) {
+                if uses(&scenario.settings, history, call) {
                     *count = 1;
                 }
             }

@@ -8,8 +8,8 @@ use ringlog::StartAt;
 use super::random::{Random, when};
 use crate::history;
 use crate::scenario::{
-    Driver, Due, GroupOp, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Then,
-    TopicKind, Wait,
+    Driver, Due, GroupOp, GroupSettings, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp,
+    Then, TopicKind, Wait,
 };
 use crate::world::World;
 
@@ -169,7 +169,7 @@ impl<'a> Menu<'a> {
             (6, Op::Publish(self.random.among(2..=3))),
             (waiting, Op::Poll(Wait::Publish)),
             (delayed, Op::PublishDelayed(Due::Now)),
-            (delayed, Op::PublishDelayed(Due::AtNextTick)),
+            (delayed, Op::PublishDelayed(Due::AtNextAdvance)),
         ]);
 
         if settings.kind != TopicKind::Durable {
@@ -203,18 +203,30 @@ impl<'a> Menu<'a> {
         let settings = &self.world.settings;
         let mut groups = settings.groups.iter();
 
-        settings.kind == TopicKind::MaxAge || groups.any(|it| it.has_lease || it.has_backoff)
+        settings.kind == TopicKind::MaxAge
+            || groups.any(|it| it.has_lease || it.has_backoff)
+            || self.has_timed_members()
+    }
+
+    fn has_timed_members(&self) -> bool {
+        let groups = &self.world.settings.groups;
+
+        groups.iter().any(GroupSettings::has_timer)
     }
 
     fn add_broker_ops(&mut self, choices: &mut Choices) {
         let is_durable = self.world.settings.kind == TopicKind::Durable;
-        let ticks = when(self.has_timers(), 6);
-        let finish = self.rare(Rare::Finish, self.by_phase(1, 6));
-        let close = self.rare(Rare::Close, self.by_phase(2, 4));
+        let advances = when(self.has_timers(), 6) + when(self.has_timed_members(), 18);
+
+        // The end of a topic and a close must each wake a member that lingers.
+        let mut groups = self.world.settings.groups.iter();
+        let ends = when(groups.any(|it| it.linger.is_some()), self.by_phase(0, 6));
+        let finish = ends + self.rare(Rare::Finish, self.by_phase(1, 6));
+        let close = ends + self.rare(Rare::Close, self.by_phase(2, 4));
 
         choices.extend([
             (self.observation(3), Op::TopicStats),
-            (ticks.max(self.rare(Rare::Delay, 4)), Op::Tick),
+            (advances.max(self.rare(Rare::Delay, 4)), Op::Advance),
             (when(is_durable, 10), Op::Poll(Wait::Flush)),
             (self.rare(Rare::Drain, 8), Op::Poll(Wait::Drain)),
             (finish, Op::Finish),
@@ -386,12 +398,15 @@ impl<'a> Menu<'a> {
     }
 }
 
-/// Returns `true` if a member of the group has nacked or rejected a record.
+/// Returns `true` if a member of the group has nacked or rejected a record or a tick.
 fn has_failed(group: usize) -> bool {
     history::read(|history| {
         let deliveries = history.deliveries.iter().filter(|it| it.group == group);
         let mut settles = deliveries.flat_map(|delivery| &delivery.settles);
 
+        let mut ticks = history.ticks.iter().filter(|it| it.group == group);
+
         settles.any(|settle| matches!(settle.outcome, Outcome::Nack | Outcome::Reject))
+            || ticks.any(|tick| tick.failure.is_some())
     })
 }

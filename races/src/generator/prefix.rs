@@ -31,8 +31,15 @@ pub(super) fn draw_and_run(menu: &mut Menu<'_>) -> Vec<Op> {
     } else if prefix.menu.random.percent(70) {
         prefix.pass_records_along();
     }
-    if prefix.menu.random.percent(25) {
+
+    // A linger begins only when its member looks for records.
+    let groups = &prefix.menu.world.settings.groups;
+    let has_timer = groups.iter().any(GroupSettings::has_timer);
+    if prefix.menu.random.percent(if has_timer { 70 } else { 25 }) {
         prefix.let_members_wait();
+    }
+    if has_timer && prefix.menu.random.percent(40) {
+        prefix.run(Op::Advance);
     }
     prefix.ops
 }

@@ -1,9 +1,11 @@
 //! Draws the settings of a scenario.
 
+use std::time::Duration;
+
 use ringlog::{DeliveryOrder, Overflow, StartAt};
 
 use super::random::{Random, when};
-use crate::scenario::{Driver, GroupSettings, Records, Settings, TableSettings, TopicKind};
+use crate::scenario::{Driver, GroupSettings, Linger, Records, Settings, TableSettings, TopicKind};
 
 /// Returns settings that the library may refuse.
 pub(super) fn draw(random: &mut Random) -> Settings {
@@ -81,13 +83,15 @@ fn draw_group(random: &mut Random, index: usize, count: usize, capacity: usize) 
         StartAt::Earliest
     };
 
+    let halts = order != DeliveryOrder::Key && random.percent(25);
+
     GroupSettings {
         after: Vec::from_iter((0..index).filter(|_| !drops_newest && random.percent(75))),
         order,
         overflow,
         filters: random.percent(20),
         has_lease: random.percent(20),
-        halts: order != DeliveryOrder::Key && random.percent(15),
+        halts,
         has_backoff: random.percent(30),
         max_in_flight: random.percent(15).then(|| random.among(1..=2)),
         start,
@@ -95,7 +99,17 @@ fn draw_group(random: &mut Random, index: usize, count: usize, capacity: usize) 
         members: random.pick(&[(2, 1), (1, 2)]),
         drivers: [draw_driver(random, capacity), draw_driver(random, capacity)],
         prefetch: random.percent(25).then(|| random.among(1..=3)),
+        linger: random.percent(15).then(|| Linger {
+            limit: draw_timer(random),
+            batch: random.among(2..=4),
+        }),
+        tick: (halts && random.percent(40)).then(|| draw_timer(random)),
     }
+}
+
+/// Returns a time that passes in one advance of the clock, or in two.
+fn draw_timer(random: &mut Random) -> Duration {
+    Duration::from_secs(random.pick(&[(3, 7), (1, 27)]))
 }
 
 fn draw_driver(random: &mut Random, capacity: usize) -> Driver {
@@ -104,7 +118,7 @@ fn draw_driver(random: &mut Random, capacity: usize) -> Driver {
     random.pick(&[
         (12, Driver::Pull),
         (if has_runs { 20 } else { 3 }, Driver::Handler),
-        (2, Driver::BatchHandler),
+        (3, Driver::BatchHandler),
         (2, Driver::Stream),
         (3, Driver::Run),
     ])

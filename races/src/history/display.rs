@@ -18,6 +18,13 @@ impl fmt::Display for History {
         for delivery in &self.deliveries {
             lines.push((delivery.span.end, delivery.to_string()));
         }
+        for tick in &self.ticks {
+            lines.push((tick.span.end, format!("{:12}{tick:?}", "")));
+        }
+        for (member, span) in &self.cancellations {
+            let line = format!("{:8}{span:?} member {member} is cancelled", "");
+            lines.push((span.start, line));
+        }
         for update in &self.table_updates {
             let line = format!("{:12}the table gets record {}", "", update.id);
             lines.push((update.span.start, line));

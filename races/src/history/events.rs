@@ -49,8 +49,10 @@ pub(crate) enum Seen {
     /// The operation, or the future that it has polled, has not finished.
     Pending,
     Done,
-    /// The member will receive nothing more.
-    Ended,
+    /// Nothing more can reach the member.
+    Ended(End),
+    /// The member with this number has joined.
+    Joined(usize),
     /// The member with this number has left, which fences its deliveries.
     Left(usize),
     /// A seek or a commit has moved the group here.
@@ -74,6 +76,24 @@ impl Seen {
     pub(crate) fn done_if(condition: bool) -> Self {
         if condition { Self::Done } else { Self::Nothing }
     }
+}
+
+/// The reason that a member has been given for its end.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum End {
+    /// A handler or a table has stopped. It has no caller to tell why.
+    Stopped,
+    /// `Closed`, `Ok` or the end of a stream.
+    Clean,
+    Halted {
+        group: usize,
+        position: Position,
+    },
+    Incomplete {
+        unacked: u64,
+    },
+    /// The next record is only on the disk of a broker that has closed.
+    Storage,
 }
 
 /// What a close that has finished has reported.
@@ -130,6 +150,17 @@ pub(crate) struct Settle {
     pub(crate) outcome: Outcome,
     /// `None` if the caller has not learned this, as a handler never does.
     pub(crate) is_accepted: Option<bool>,
+}
+
+/// An empty batch that one member has received.
+#[derive(Debug)]
+pub(crate) struct Tick {
+    pub(crate) span: Span,
+    pub(crate) group: usize,
+    pub(crate) member: usize,
+    pub(crate) partition: u32,
+    /// The call that has failed it, if one has.
+    pub(crate) failure: Option<Span>,
 }
 
 /// One record that the table's handler has received.

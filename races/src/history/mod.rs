@@ -12,7 +12,7 @@ use loom::sync::atomic::{Ordering, fence};
 use ringlog::Position;
 
 pub(crate) use events::{
-    Call, Closed, Delivery, END, Publish, Seen, Settle, Span, TableUpdate, Time,
+    Call, Closed, Delivery, END, End, Publish, Seen, Settle, Span, TableUpdate, Tick, Time,
 };
 
 use crate::payload::RecordId;
@@ -25,6 +25,9 @@ pub(crate) struct History {
     pub(crate) publishes: Vec<Publish>,
     /// In the order in which the members have seen them.
     pub(crate) deliveries: Vec<Delivery>,
+    pub(crate) ticks: Vec<Tick>,
+    /// The number of each consumer whose token has been cancelled, and when that happened.
+    pub(crate) cancellations: Vec<(usize, Span)>,
     pub(crate) table_updates: Vec<TableUpdate>,
     pub(crate) race: Option<Span>,
 }
@@ -54,6 +57,8 @@ pub(crate) fn clear() {
         history.calls.clear();
         history.publishes.clear();
         history.deliveries.clear();
+        history.ticks.clear();
+        history.cancellations.clear();
         history.table_updates.clear();
         history.race = None;
     });

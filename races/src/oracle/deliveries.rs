@@ -5,7 +5,7 @@ use std::ptr;
 use ringlog::DeliveryOrder;
 
 use super::evidence::{Group, is_before, may_be_settled, possible_settles};
-use crate::history::{Delivery, Seen, Time};
+use crate::history::{Delivery, Seen};
 use crate::scenario::{GroupOp, Op, Outcome};
 
 pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>]) {
@@ -211,24 +211,7 @@ fn check_halt(group: &Group<'_>, delivery: &Delivery) {
             continue;
         };
 
-        let is_repaired = group.may_have_op(halt.start, span.end, GroupOp::RetryNow)
-            || group.may_have_op(halt.start, span.end, GroupOp::DeadLetterNow)
-            || group.may_have_seek(position.partition, halt.start, span.end)
-            || may_have_discarded_repair(group, position.partition, halt.start, span.end);
+        let is_repaired = group.may_be_repaired(position.partition, halt.start, span.end);
         require!(is_repaired, "a halted group delivered", delivery, failed);
     }
-}
-
-/// `dead_letter_now` ends a halt before it has built its dead letter. If a seek or a deletion then
-/// discards that, the call reports that it has done nothing.
-fn may_have_discarded_repair(group: &Group<'_>, partition: u32, start: Time, end: Time) -> bool {
-    group.history.calls.iter().any(|call| {
-        let is_repair = call.op == Op::Group(group.index, GroupOp::DeadLetterNow);
-        let may_be_discarded = || {
-            group.may_have_seek(partition, call.span.start, call.span.end)
-                || group.may_be_stopped(call.span.end)
-        };
-
-        is_repair && call.span.overlaps(start, end) && may_be_discarded()
-    })
 }

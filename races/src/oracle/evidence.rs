@@ -3,12 +3,14 @@
 //! A method whose name begins with `may` returns `true` unless the history rules its case out. The
 //! others report only what is certain.
 
+use std::time::Duration;
+
 use ringlog::stats::GroupStats;
 use ringlog::{DeliveryOrder, Position};
 
-use crate::history::{Call, Delivery, History, Seen, Settle, Span, Time};
+use crate::history::{Call, Delivery, History, Seen, Settle, Span, Tick, Time};
 use crate::payload::RecordId;
-use crate::scenario::{GroupOp, GroupSettings, MemberOp, Op, Outcome, Settings};
+use crate::scenario::{ADVANCE, GroupOp, GroupSettings, MemberId, MemberOp, Op, Outcome, Settings};
 
 /// The part of the history that concerns one group.
 pub(super) struct Group<'a> {
@@ -70,6 +72,30 @@ impl<'a> Group<'a> {
         deliveries.filter(move |delivery| delivery.position == position)
     }
 
+    pub(super) fn ticks(&self) -> impl Iterator<Item = &'a Tick> {
+        self.history
+            .ticks
+            .iter()
+            .filter(|it| it.group == self.index)
+    }
+
+    /// Returns the place of the member that has this number, and when it joined.
+    pub(super) fn join_of(&self, member: usize) -> (MemberId, Span) {
+        let join = self.calls.iter().find_map(|call| match call.op {
+            Op::Member(id, _) if call.result == Seen::Joined(member) => Some((id, call.span)),
+            _ => None,
+        });
+
+        join.expect("the member has joined")
+    }
+
+    /// Returns the most time that can have passed on the broker's clock between two events.
+    pub(super) fn max_elapsed(&self, start: Time, end: Time) -> Duration {
+        let advances = self.calls.iter().filter(|call| call.op == Op::Advance);
+
+        ADVANCE * advances.filter(|it| it.span.overlaps(start, end)).count() as u32
+    }
+
     pub(super) fn is_filtered(&self, id: RecordId) -> bool {
         self.settings.filters && !self.topic.records.passes_filter(id)
     }
@@ -119,8 +145,70 @@ impl<'a> Group<'a> {
             || self.may_have_call(0, time, |call| call.op.is_close())
     }
 
+    pub(super) fn may_be_finished(&self, time: Time) -> bool {
+        self.may_have_call(0, time, |call| call.op == Op::Finish)
+    }
+
+    /// Returns `true` if a member may have records in flight that the history does not show.
+    pub(super) fn may_acquire_unseen(&self, start: Time, end: Time) -> bool {
+        self.history.calls.iter().any(|call| match call.op {
+            Op::Member(id, _) if id.group == self.index => {
+                self.topic.driver(id).acquires_ahead() && call.span.overlaps(start, end)
+            }
+            _ => false,
+        })
+    }
+
+    /// Returns `true` if a record or a tick of a partition may have halted the group by `time`.
+    pub(super) fn may_have_halted(&self, partition: u32, time: Time) -> bool {
+        let mut deliveries = self.all_deliveries();
+        let has_failed = |it: &Delivery| {
+            it.position.partition == partition && may_be_settled(it, Outcome::Nack, time)
+        };
+
+        self.settings.halts
+            && (deliveries.any(has_failed)
+                || self.may_expire_lease(0, time)
+                || self.tick_failures(partition).any(|it| it.start < time))
+    }
+
+    pub(super) fn tick_failures(&self, partition: u32) -> impl Iterator<Item = Span> {
+        let ticks = self.ticks().filter(move |it| it.partition == partition);
+
+        ticks.filter_map(|tick| tick.failure)
+    }
+
+    /// Returns `true` if an operator may have ended a halt between two times.
+    pub(super) fn may_be_repaired(&self, partition: u32, start: Time, end: Time) -> bool {
+        self.may_have_op(start, end, GroupOp::RetryNow)
+            || self.may_have_op(start, end, GroupOp::DeadLetterNow)
+            || self.may_have_seek(partition, start, end)
+            || self.may_have_discarded_repair(partition, start, end)
+    }
+
+    /// `dead_letter_now` ends a halt before it has built its dead letter. If a seek or a deletion then
+    /// discards that, the call reports that it has done nothing.
+    fn may_have_discarded_repair(&self, partition: u32, start: Time, end: Time) -> bool {
+        self.history.calls.iter().any(|call| {
+            let is_repair = call.op == Op::Group(self.index, GroupOp::DeadLetterNow);
+            let may_be_discarded = || {
+                self.may_have_seek(partition, call.span.start, call.span.end)
+                    || self.may_be_stopped(call.span.end)
+            };
+
+            is_repair && call.span.overlaps(start, end) && may_be_discarded()
+        })
+    }
+
+    /// Returns this group and those that it runs after, directly or not.
+    pub(super) fn with_upstream<'g>(&self, groups: &'g [Self]) -> impl Iterator<Item = &'g Self> {
+        let is_included = |index| index == self.index || self.topic.runs_after(self.index, index);
+
+        groups.iter().filter(move |other| is_included(other.index))
+    }
+
     pub(super) fn may_expire_lease(&self, start: Time, end: Time) -> bool {
-        self.settings.has_lease && self.may_have_call(start, end, |call| call.op == Op::Tick)
+        self.settings.has_lease && self.may_have_call(start, end, |call| call.op == Op::Advance)
     }
 
     /// Returns `true` if something may have taken the record from its member before `time`.
@@ -221,8 +309,8 @@ fn concerns(call: &Call, topic: &Settings, index: usize) -> bool {
         Op::Group(group, GroupOp::Delete) => group == index || topic.runs_after(index, group),
         Op::Group(group, _) => group == index,
         Op::Member(id, MemberOp::Join | MemberOp::Leave) => id.group == index,
-        Op::Member(id, _) => id.group == index && call.result == Seen::Ended,
-        Op::Poll(_) | Op::Cancel(_) | Op::Tick | Op::Finish | Op::Close => true,
+        Op::Member(id, _) => id.group == index && matches!(call.result, Seen::Ended(_)),
+        Op::Poll(_) | Op::Cancel(_) | Op::Advance | Op::Finish | Op::Close => true,
         _ => false,
     }
 }

@@ -11,6 +11,9 @@
 //! | [`deliveries`] | When a member may receive a record |
 //! | [`settles`] | When a settle is accepted |
 //! | [`observations`] | What a call that reads or waits may return |
+//! | [`endings`] | When a member may end, and what it is told |
+//! | [`lingers`] | When a member that lingers may receive a short batch |
+//! | [`ticks`] | When a member may receive a tick, and what its failure does |
 //! | [`stats`] | A group's offsets and counters |
 //! | [`completeness`] | What a group must have received and stored in the end |
 //! | [`overflow`] | Which records a group may drop |
@@ -20,13 +23,16 @@
 
 mod completeness;
 mod deliveries;
+mod endings;
 mod evidence;
+mod lingers;
 mod observations;
 mod overflow;
 mod publishes;
 mod settles;
 mod stats;
 mod table;
+mod ticks;
 
 use self::evidence::Group;
 use crate::history::History;
@@ -49,6 +55,9 @@ pub(crate) fn check(settings: &Settings, history: &History, ending: &Ending) {
         deliveries::check(group, &groups);
         settles::check(group);
         observations::check(group, &groups);
+        endings::check(group, &groups);
+        lingers::check(group, &groups);
+        ticks::check(group, &groups);
         stats::check(group);
         overflow::check(group);
         completeness::check(group, &groups, ending.stored.as_ref());

@@ -6,7 +6,7 @@ use ringlog::Position;
 
 use super::evidence::Group;
 use crate::history::{Call, Delivery, END, Seen, Span, Time};
-use crate::scenario::{GroupOp, MemberOp, Op, Wait};
+use crate::scenario::{GroupOp, Op, Wait};
 
 pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>]) {
     for &call in &group.calls {
@@ -21,7 +21,6 @@ pub(super) fn check(group: &Group<'_>, groups: &[Group<'_>]) {
                 check_close(group, call);
             }
             &Seen::CaughtUp(start) => check_caught_up(group, call, start),
-            Seen::Ended => check_end_of_member(group, call),
             _ => {}
         }
     }
@@ -113,29 +112,5 @@ fn check_caught_up(group: &Group<'_>, call: &Call, start: Time) {
         "a drain overlooked a record",
         call,
         overlooked
-    );
-}
-
-/// A member ends only after its topic has, and the only member of a group only after its last record.
-fn check_end_of_member(group: &Group<'_>, call: &Call) {
-    if group.may_be_stopped(call.span.end) {
-        return;
-    }
-
-    let is_finished = group.may_have_call(0, call.span.end, |call| call.op == Op::Finish);
-    require!(is_finished, "a member ended before its topic", call);
-
-    let joins = group.calls.iter().filter(|other| {
-        matches!(other.op, Op::Member(_, MemberOp::Join)) && other.span.start < call.span.end
-    });
-    let is_alone = joins.count() == 1;
-    let may_be_stuck = group.topic.groups.iter().any(|group| group.halts);
-
-    let unsettled = group.unsettled(call.span).next();
-    require!(
-        !is_alone || may_be_stuck || unsettled.is_none(),
-        "a member ended before its last record",
-        call,
-        unsettled
     );
 }

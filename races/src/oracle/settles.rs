@@ -66,8 +66,7 @@ fn check_accepted(group: &Group<'_>, delivery: &Delivery, settle: &Settle) {
 fn fences(group: &Group<'_>, call: &Call, delivery: &Delivery) -> bool {
     match call.result {
         Seen::Moved(target) => target.partition == delivery.position.partition,
-        // The receipts of a consumer that a close has ended stay valid.
-        Seen::Left(member) => member == delivery.member && !group.may_be_stopped(call.span.end),
+        Seen::Left(member) => member == delivery.member,
         _ => call.op == Op::Group(group.index, GroupOp::Delete),
     }
 }

@@ -9,8 +9,8 @@ pub(crate) use ops::{
     Due, GroupOp, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Then, Wait,
 };
 pub(crate) use settings::{
-    ATTEMPTS, Behavior, Driver, GroupSettings, KEYS, Key, MEMBERS, Records, Settings,
-    TableSettings, TopicKind,
+    ADVANCE, ATTEMPTS, Behavior, Driver, GroupSettings, KEYS, Key, Linger, MEMBERS, Records,
+    Settings, TableSettings, TopicKind,
 };
 
 pub(crate) struct Scenario {

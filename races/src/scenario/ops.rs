@@ -25,8 +25,9 @@ pub(crate) enum Op {
     },
     Group(usize, GroupOp),
     Table(TableOp),
-    /// Moves the clock past every lease, backoff, delay and age limit.
-    Tick,
+    /// Moves the clock by [`ADVANCE`](super::ADVANCE), which is longer than every lease, backoff,
+    /// delay and age limit.
+    Advance,
     /// Runs the broker's own tasks of one kind until they are idle.
     Background(Job),
     /// Polls each of those tasks once, so that others can run before its next step.
@@ -57,7 +58,7 @@ impl Op {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Due {
     Now,
-    AtNextTick,
+    AtNextAdvance,
 }
 
 /// An async call that waits. At most one of each kind exists at a time.
@@ -67,7 +68,7 @@ pub(crate) enum Wait {
     Drain,
     Flush,
     UntilDone,
-    /// A close whose timeout ends at the next tick.
+    /// A close whose timeout ends at the next advance.
     Close,
 }
 
@@ -116,7 +117,7 @@ pub(crate) enum MemberOp {
     Work(usize, Then),
     /// Polls the member with a waker. A consumer only asks whether it is ready.
     Wait,
-    /// A consumer blocks until it has a record, and acknowledges that.
+    /// A consumer blocks until it has a batch, and acknowledges that.
     Recv,
     /// A consumer acknowledges all that it has in flight in the partition of its newest record.
     AckThrough,

@@ -1,6 +1,7 @@
 //! The settings of a scenario's topic, its groups and its table.
 
 use std::fmt;
+use std::time::Duration;
 
 use fastrand::Rng;
 use ringlog::{DeliveryOrder, Overflow, StartAt};
@@ -13,6 +14,8 @@ pub(crate) const MEMBERS: usize = 2;
 /// The attempts that a record gets in a group that does not halt.
 pub(crate) const ATTEMPTS: u32 = 2;
 pub(crate) const KEYS: Key = 3;
+/// The time by which an operation moves the clock.
+pub(crate) const ADVANCE: Duration = Duration::from_secs(20);
 
 pub(crate) type Key = u8;
 
@@ -60,6 +63,16 @@ pub(crate) struct GroupSettings {
     pub(crate) drivers: [Driver; MEMBERS],
     /// The prefetch of a handler, or the concurrency of `run`.
     pub(crate) prefetch: Option<usize>,
+    /// This and `tick` apply to the members that [take batches](Driver::takes_batches).
+    pub(crate) linger: Option<Linger>,
+    pub(crate) tick: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Linger {
+    pub(crate) limit: Duration,
+    /// The size of a full batch. It replaces the prefetch, and the `max` of every receive.
+    pub(crate) batch: usize,
 }
 
 /// The interface through which a member receives.
@@ -72,6 +85,21 @@ pub(crate) enum Driver {
     Run,
 }
 
+impl Driver {
+    pub(crate) fn takes_batches(self) -> bool {
+        matches!(self, Self::Pull | Self::BatchHandler)
+    }
+
+    pub(crate) fn is_consumer(self) -> bool {
+        matches!(self, Self::Pull | Self::Stream | Self::Run)
+    }
+
+    /// Returns `true` if the member can have records in flight that no handler has seen.
+    pub(crate) fn acquires_ahead(self) -> bool {
+        matches!(self, Self::Handler | Self::Run)
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct TableSettings {
     pub(crate) after: Vec<usize>,
@@ -81,6 +109,18 @@ pub(crate) struct TableSettings {
 impl Settings {
     pub(crate) fn driver(&self, member: MemberId) -> Driver {
         self.groups[member.group].drivers[member.index]
+    }
+
+    pub(crate) fn linger(&self, member: MemberId) -> Option<Linger> {
+        let linger = self.groups[member.group].linger;
+
+        linger.filter(|_| self.driver(member).takes_batches())
+    }
+
+    pub(crate) fn tick(&self, member: MemberId) -> Option<Duration> {
+        let tick = self.groups[member.group].tick;
+
+        tick.filter(|_| self.driver(member).takes_batches())
     }
 
     /// Returns `true` if the topic can remove a record that a group has not settled.
@@ -97,6 +137,10 @@ impl Settings {
 }
 
 impl GroupSettings {
+    pub(crate) fn has_timer(&self) -> bool {
+        self.linger.is_some() || self.tick.is_some()
+    }
+
     pub(crate) fn drops(&self) -> bool {
         matches!(
             self.overflow,
@@ -154,6 +198,15 @@ impl Records {
             1 => Behavior::Returns(Outcome::Reject),
             2..5 => Behavior::TakesSteps,
             _ => Behavior::Returns(Outcome::Ack),
+        }
+    }
+
+    /// Returns what a batch handler does with the tick that has this index in the history.
+    pub(crate) fn outcome_of_tick(self, index: usize) -> Outcome {
+        match self.property(index, 8, 6) {
+            0 => Outcome::Nack,
+            1 => Outcome::Reject,
+            _ => Outcome::Ack,
         }
     }
 

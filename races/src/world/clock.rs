@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use ringlog::time::{Clock, Timestamp};
 
+use crate::scenario::ADVANCE;
+
 /// The length of every lease, backoff, delay, timeout and age limit.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
-const TICK: Duration = Duration::from_secs(20);
 
 /// Its atomic and its lock are the standard library's, so no other actor runs while it is read.
 #[derive(Clone, Default)]
@@ -25,8 +26,8 @@ struct State {
 }
 
 impl ModelClock {
-    pub(super) fn tick(&self) {
-        self.0.nanos.fetch_add(TICK.as_nanos() as u64, Relaxed);
+    pub(super) fn advance(&self) {
+        self.0.nanos.fetch_add(ADVANCE.as_nanos() as u64, Relaxed);
 
         let sleepers = mem::take(&mut *self.0.sleepers.lock().unwrap());
         sleepers.into_iter().for_each(Waker::wake);

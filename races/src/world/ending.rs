@@ -9,18 +9,18 @@ use ringlog::stats::GroupStats;
 
 use super::config::GROUP_NAMES;
 use super::{TOPIC, World};
-use crate::history::{self, Seen};
+use crate::history::{self, End, Seen};
 use crate::payload::live_originals;
 use crate::scenario::{
-    GroupOp, Job, MEMBERS, MemberId, MemberOp, Op, Outcome, Settings, Settlement, TableOp,
+    Driver, GroupOp, Job, MEMBERS, MemberId, MemberOp, Op, Outcome, Settings, Settlement, TableOp,
     TopicKind, Wait,
 };
 
 /// The rounds without progress after which the clock moves, and after which the world gives up.
-const ROUNDS_BEFORE_TICK: u32 = 2;
+const ROUNDS_BEFORE_ADVANCE: u32 = 2;
 const MAX_IDLE_ROUNDS: u32 = 5;
-/// A close has several waits, each of which can need two ticks to time out.
-const MAX_TICKS_OF_CLOSE: u32 = 8;
+/// A close has several waits, each of which can need two advances to time out.
+const MAX_ADVANCES_OF_CLOSE: u32 = 8;
 
 /// The state of the broker at the end of an execution.
 pub(crate) struct Ending {
@@ -49,6 +49,8 @@ impl World {
                 self.run(Op::Cancel(wait));
             }
         }
+        self.require_stopped_consumers_end();
+
         for (index, _) in self.open_receipts() {
             self.run(Op::Receipt(index, Settlement::Rest(Outcome::Ack)));
         }
@@ -98,7 +100,7 @@ impl World {
         // A redriven record can still wait for its retry, because it does not count as unacknowledged.
         if history::read(|it| it.has_call(|call| matches!(call.result, Seen::Redriven(_)))) {
             self.repair_all();
-            self.run(Op::Tick);
+            self.run(Op::Advance);
         }
         self.consume_all();
 
@@ -131,8 +133,8 @@ impl World {
             }
 
             self.repair_all();
-            if idle_rounds == ROUNDS_BEFORE_TICK {
-                self.run(Op::Tick);
+            if idle_rounds >= ROUNDS_BEFORE_ADVANCE {
+                self.run(Op::Advance);
             }
         }
         false
@@ -157,11 +159,16 @@ impl World {
             }
         }
         for id in self.member_ids().filter(|&id| self.has_member(id)) {
-            while self.run(Op::ack(id)) && !self.has_member_ended(id) {}
+            self.consume(id);
         }
         while self.has_table() && self.run(Op::Table(TableOp::Update)) {}
 
         received() > before
+    }
+
+    /// Lets one member acknowledge all that it can get.
+    pub(super) fn consume(&self, id: MemberId) {
+        while self.run(Op::ack(id)) && !self.has_member_ended(id) {}
     }
 
     /// Resumes a group, ends its halt, and gives it a member that can receive.
@@ -175,7 +182,11 @@ impl World {
 
         let ids = (0..MEMBERS).map(|index| MemberId { group, index });
         for id in ids.clone().filter(|&id| self.has_member_ended(id)) {
-            self.run(Op::Member(id, MemberOp::Leave));
+            // A pull consumer can receive again after the repair.
+            let is_halted = matches!(self.end_of_member(id), Some(End::Halted { .. }));
+            if !(is_halted && self.settings.driver(id) == Driver::Pull) {
+                self.run(Op::Member(id, MemberOp::Leave));
+            }
         }
         if !ids.clone().any(|id| self.has_member(id)) {
             self.run(Op::Member(MemberId { group, index: 0 }, MemberOp::Join));
@@ -183,14 +194,14 @@ impl World {
     }
 
     fn complete_close(&self) {
-        for _ in 0..MAX_TICKS_OF_CLOSE {
+        for _ in 0..MAX_ADVANCES_OF_CLOSE {
             if !self.is_waiting(Wait::Close) {
                 return;
             }
 
             self.run_woken();
             if self.is_waiting(Wait::Close) {
-                self.run(Op::Tick);
+                self.run(Op::Advance);
             }
         }
         require!(false, "a close outlasts its timeout");

@@ -13,6 +13,7 @@ mod members;
 mod publishing;
 mod receipts;
 mod settling;
+mod stopped;
 mod table;
 mod waiter;
 mod waits;
@@ -55,8 +56,9 @@ pub(crate) struct World {
     groups: Vec<RefCell<Option<Group<Payload>>>>,
     producer: Option<RefCell<Producer<Payload>>>,
     topic: Topic<Payload>,
-    /// Ends the blocking receives once the race is over.
-    release: CancellationToken,
+    /// The place, the number and the token of each pull consumer that has joined. The tokens end the
+    /// blocking receives once the race is over.
+    tokens: RefCell<Vec<(MemberId, usize, CancellationToken)>>,
     is_released: Cell<bool>,
     background: Background,
     broker: Broker,
@@ -139,7 +141,7 @@ impl World {
             groups: Vec::from_iter(settings.groups.iter().map(|_| RefCell::default())),
             producer,
             topic,
-            release: CancellationToken::new(),
+            tokens: RefCell::default(),
             is_released: Cell::new(false),
             background,
             broker,
@@ -196,8 +198,8 @@ impl World {
                 Seen::done_if(!self.has_table() && self.create_table().is_ok())
             }
             Op::Table(op) => self.run_table(op),
-            Op::Tick => {
-                self.environment.clock.tick();
+            Op::Advance => {
+                self.environment.clock.advance();
                 Seen::Done
             }
             Op::Background(job) => self.run_background(job),

@@ -69,7 +69,7 @@ impl World {
     pub(super) fn publish_delayed(&self, due: Due) -> Seen {
         let delay = match due {
             Due::Now => Duration::ZERO,
-            Due::AtNextTick => PERIOD,
+            Due::AtNextAdvance => PERIOD,
         };
         let time = self.environment.clock.now().saturating_add(delay);
 

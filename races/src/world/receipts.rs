@@ -29,8 +29,7 @@ impl World {
 
         for (index, held) in self.receipts.0.borrow().iter().enumerate() {
             if let Some((_, in_flight)) = held {
-                let first = in_flight.deliveries[0];
-                open.push((index, history::read(|it| it.deliveries[first].group)));
+                open.push((index, in_flight.group));
             }
         }
         open

@@ -53,6 +53,9 @@ settles!(Receipt);
 /// The deliveries of a batch or a receipt, as their indexes in the history.
 pub(super) struct InFlight {
     pub(super) deliveries: Vec<usize>,
+    /// If there are no deliveries, the index of the tick in the history.
+    pub(super) tick: Option<usize>,
+    pub(super) group: usize,
     /// Whether a failure of one record also releases the later ones.
     pub(super) is_partition_order: bool,
 }
@@ -65,12 +68,24 @@ impl InFlight {
             return Some(records);
         };
 
-        record_settle(&self.open(), outcome, || match outcome {
+        let open = self.open();
+        let span = record_settle(&open, effect_on(&open, outcome), || match outcome {
             Outcome::Ack => records.ack(),
             Outcome::Release => records.release(),
             _ => records.nack(result_of(outcome).unwrap_err()),
         });
+
+        self.record_end_of_tick(outcome, span);
         None
+    }
+
+    /// Records the outcome of a tick, if this is one.
+    pub(super) fn record_end_of_tick(&self, outcome: Outcome, span: Span) {
+        if let Some(tick) = self.tick
+            && !matches!(outcome, Outcome::Ack | Outcome::Release)
+        {
+            history::write(|history| history.ticks[tick].failure = Some(span));
+        }
     }
 
     /// Settles one record, or a first part of them.
@@ -101,6 +116,15 @@ impl InFlight {
             let deliveries = self.deliveries.iter().copied();
             Vec::from_iter(deliveries.filter(|&index| history.deliveries[index].is_open()))
         })
+    }
+}
+
+/// Returns what happens to the `open` records if one call gives them all this outcome. A rejection of
+/// several is an ordinary failure.
+pub(super) fn effect_on(open: &[usize], outcome: Outcome) -> Outcome {
+    match outcome {
+        Outcome::Reject if open.len() > 1 => Outcome::Nack,
+        outcome => outcome,
     }
 }
 

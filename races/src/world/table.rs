@@ -16,7 +16,7 @@ use super::World;
 use super::background::Spawned;
 use super::config::names_of;
 use super::waiter::{Status, Waiter};
-use crate::history::{self, END, Seen, TableUpdate};
+use crate::history::{self, END, End, Seen, TableUpdate};
 use crate::payload::Payload;
 use crate::scenario::{KEYS, Key, TableOp};
 
@@ -112,7 +112,7 @@ impl RunningTable {
             Step::Idle(_) => Seen::Nothing,
             Step::Done => {
                 *handler = None;
-                Seen::Ended
+                Seen::Ended(End::Stopped)
             }
         }
     }
@@ -133,7 +133,7 @@ impl RunningTable {
             Poll::Ready(Some((_, payload))) => Seen::Changed(payload.id()),
             Poll::Ready(None) => {
                 *changes = None;
-                Seen::Ended
+                Seen::Ended(End::Stopped)
             }
             Poll::Pending => Seen::Nothing,
         }

@@ -7,7 +7,8 @@ use ringlog::RecvError;
 
 use super::World;
 use super::waiter::Status;
-use crate::scenario::{Driver, Job, MemberOp, Op, TableOp, Wait};
+use crate::history;
+use crate::scenario::{Driver, Job, MemberId, MemberOp, Op, TableOp, Wait};
 
 /// The watchdog wakes a waiter only after it has found it overdue in several inspections.
 const QUIET_ROUNDS: u32 = 3;
@@ -43,7 +44,30 @@ impl World {
     /// Ends the blocking receives. Each of them looks for records once more before it returns.
     pub(crate) fn release_sleeping_threads(&self) {
         self.is_released.set(true);
-        self.release.cancel();
+
+        let mut tokens = self.tokens.take();
+        tokens.retain(|&(id, ..)| self.is_blocked(id));
+
+        for (_, member, token) in tokens {
+            let start = history::now();
+            token.cancel();
+
+            let span = history::since(start);
+            history::write(|history| history.cancellations.push((member, span)));
+        }
+    }
+
+    /// Returns `true` if a consumer may have been waiting for a short batch to fill. Its release then
+    /// delivers that batch, although no wake-up was lost.
+    pub(super) fn may_linger(&self, id: MemberId) -> bool {
+        let has_call = |matches: fn(Op) -> bool| history::read(|it| it.has_call(|c| matches(c.op)));
+
+        // The last records of a topic can still be on their way to a stage, or to the disk.
+        let is_first = self.settings.groups[id.group].after.is_empty();
+        let has_all = is_first && self.environment.store.is_none();
+        let is_ended = has_call(Op::is_close) || (has_all && has_call(|op| op == Op::Finish));
+
+        self.settings.linger(id).is_some() && !is_ended
     }
 
     /// Checks the result of a blocking receive, which is `None` if it has found records.

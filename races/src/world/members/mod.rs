@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use ringlog::config::MemberConfig;
 use ringlog::time::Clock;
-use ringlog::{DeliveryOrder, Error};
+use ringlog::{CancellationToken, DeliveryOrder, Error, RecvError};
 
 use self::pull::Pull;
 use self::push::Push;
@@ -20,15 +20,17 @@ use self::recorder::Recorder;
 use self::run::Run;
 use self::stream::Stream;
 use super::World;
+use super::config::GROUP_NAMES;
 use super::waiter::{Status, Waiter};
-use crate::history::Seen;
+use crate::history::{End, Seen};
 use crate::scenario::{Driver, MEMBERS, MemberId, MemberOp, Then};
 
 pub(super) struct Member {
     receiver: Receiver,
     recorder: Arc<Recorder>,
     waiter: Waiter,
-    has_ended: bool,
+    /// The end that the member has been told, until it has continued after a repair.
+    end: Option<End>,
 }
 
 enum Receiver {
@@ -51,15 +53,27 @@ impl World {
     }
 
     pub(crate) fn has_member_ended(&self, id: MemberId) -> bool {
-        let member = self.member(id).borrow();
+        self.end_of_member(id).is_some()
+    }
 
-        member.as_ref().is_some_and(|member| member.has_ended)
+    pub(super) fn end_of_member(&self, id: MemberId) -> Option<End> {
+        self.member(id).borrow().as_ref()?.end
+    }
+
+    /// Returns the number of the member that has this place, which is also its name.
+    pub(super) fn number_of_member(&self, id: MemberId) -> Option<usize> {
+        Some(self.member(id).borrow().as_ref()?.recorder.member())
+    }
+
+    /// Returns `true` if a thread is blocked in a receive of the member, and so has borrowed it.
+    pub(super) fn is_blocked(&self, id: MemberId) -> bool {
+        self.member(id).try_borrow().is_err()
     }
 
     pub(super) fn status_of_member(&self, id: MemberId) -> Status {
         // A thread that is blocked in a receive has borrowed its member.
         match self.member(id).try_borrow().as_deref() {
-            Ok(Some(member)) if !member.has_ended => {
+            Ok(Some(member)) if member.end.is_none() => {
                 member.waiter.status(self.environment.clock.now())
             }
             _ => Status::Busy,
@@ -76,14 +90,15 @@ impl World {
         match (op, &mut *slot) {
             (MemberOp::Join, None) => {
                 *slot = self.join(id).ok();
-                Seen::done_if(slot.is_some())
+                let number = slot.as_ref().map(|member| member.recorder.member());
+                number.map_or(Seen::Nothing, Seen::Joined)
             }
             (MemberOp::Join, Some(_)) | (_, None) => Seen::Nothing,
             (MemberOp::Leave, Some(_)) => slot.take().map_or(Seen::Nothing, Member::leave),
-            (_, Some(member)) if member.has_ended && !member.is_pull() => Seen::Nothing,
+            (_, Some(member)) if member.end.is_some() && !member.is_pull() => Seen::Nothing,
             (_, Some(member)) => {
-                let seen = member.run(self, op);
-                member.has_ended |= seen == Seen::Ended;
+                let seen = member.run(self, id, op);
+                member.note_end(op, &seen);
                 seen
             }
         }
@@ -94,7 +109,7 @@ impl World {
         let settings = &self.settings.groups[id.group];
 
         let number = self.joins.replace(self.joins.get() + 1);
-        let config = MemberConfig::new(number.to_string());
+        let config = self.member_config(id, number);
         let recorder = Arc::new(Recorder::new(
             self.environment.clone(),
             id.group,
@@ -104,13 +119,18 @@ impl World {
 
         let receiver = match self.settings.driver(id) {
             Driver::Pull => {
-                let consumer = group.consumer(config)?;
-                Receiver::Pull(Pull::new(consumer.with_cancellation(self.release.clone())))
+                let token = CancellationToken::new();
+                let consumer = group.consumer(config)?.with_cancellation(token.clone());
+
+                self.tokens.borrow_mut().push((id, number, token));
+                Receiver::Pull(Pull::new(consumer))
             }
             driver @ (Driver::Handler | Driver::BatchHandler) => {
                 // Not every group allows a prefetch.
                 let subscribe = |config| Push::subscribe(&group, config, driver, &recorder);
-                let prefetching = settings.prefetch.map(|max| config.clone().prefetch(max));
+                let batch = self.settings.linger(id).map(|linger| linger.batch);
+                let prefetch = batch.or(settings.prefetch);
+                let prefetching = prefetch.map(|max| config.clone().prefetch(max));
                 match prefetching.map(subscribe) {
                     Some(Ok(push)) => Receiver::Push(push),
                     _ => Receiver::Push(subscribe(config)?),
@@ -127,8 +147,20 @@ impl World {
             receiver,
             recorder,
             waiter: Waiter::default(),
-            has_ended: false,
+            end: None,
         })
+    }
+
+    fn member_config(&self, id: MemberId, number: usize) -> MemberConfig {
+        let mut config = MemberConfig::new(number.to_string());
+
+        if let Some(linger) = self.settings.linger(id) {
+            config = config.linger(linger.limit);
+        }
+        if let Some(period) = self.settings.tick(id) {
+            config = config.tick(period);
+        }
+        config
     }
 }
 
@@ -137,7 +169,16 @@ impl Member {
         matches!(self.receiver, Receiver::Pull(_))
     }
 
-    fn run(&mut self, world: &World, op: MemberOp) -> Seen {
+    /// Remembers the end that an operation has reported, or forgets one that no longer holds.
+    fn note_end(&mut self, op: MemberOp, seen: &Seen) {
+        match (op, seen) {
+            (_, &Seen::Ended(end)) => self.end = Some(end),
+            (MemberOp::Work(..) | MemberOp::Recv, _) => self.end = None,
+            _ => {}
+        }
+    }
+
+    fn run(&mut self, world: &World, id: MemberId, op: MemberOp) -> Seen {
         let Self {
             receiver,
             recorder,
@@ -150,11 +191,13 @@ impl Member {
             (Receiver::Pull(pull), MemberOp::AckThrough) => pull.ack_through(recorder),
             (Receiver::Pull(pull), MemberOp::Work(max, then)) => {
                 waiter.stop_sleeping();
+
+                let max = world.settings.linger(id).map_or(max, |linger| linger.batch);
                 pull.work(max, then, recorder, &world.receipts)
             }
             (Receiver::Pull(pull), MemberOp::Recv) => {
                 waiter.stop_sleeping();
-                pull.recv(recorder, world)
+                pull.recv(id, recorder, world)
             }
 
             (Receiver::Stream(stream), MemberOp::Work(_, then)) => {
@@ -179,6 +222,11 @@ impl Member {
 
     fn leave(mut self) -> Seen {
         match self.receiver {
+            Receiver::Pull(pull) if self.end.is_some() => {
+                // Receipts outlive a consumer that has been told an end.
+                pull.leave();
+                return Seen::Done;
+            }
             Receiver::Pull(pull) => pull.leave(),
             Receiver::Push(push) => push.leave(&mut self.waiter, &self.recorder),
             Receiver::Run(run) => drop(run),
@@ -189,5 +237,21 @@ impl Member {
             }
         }
         Seen::Left(self.recorder.member())
+    }
+}
+
+/// Returns the end of a consumer that has failed with `error`.
+fn end_after(error: Error) -> End {
+    match error {
+        Error::Halted(halt) => End::Halted {
+            group: GROUP_NAMES
+                .iter()
+                .position(|&name| name == halt.group)
+                .expect("it is a group"),
+            position: halt.position,
+        },
+        Error::Incomplete { unacked, .. } => End::Incomplete { unacked },
+        Error::Storage(_) | Error::Recv(RecvError::Storage(_)) => End::Storage,
+        error => panic!("a consumer has failed with an unexpected error: {error}"),
     }
 }

@@ -3,10 +3,11 @@
 use ringlog::{Batch, Consumer, RecvError};
 use self_cell::{MutBorrow, self_cell};
 
+use super::end_after;
 use super::recorder::Recorder;
-use crate::history::{self, Seen};
+use crate::history::{self, End, Seen};
 use crate::payload::Payload;
-use crate::scenario::{Outcome, Settlement, Then};
+use crate::scenario::{MemberId, Outcome, Settlement, Then};
 use crate::world::World;
 use crate::world::receipts::Receipts;
 use crate::world::settling::{InFlight, end_settles, record_unconfirmed};
@@ -79,15 +80,23 @@ impl Pull {
         seen
     }
 
-    /// Blocks until there is a record, or until the world releases its sleeping threads.
-    pub(super) fn recv(&mut self, recorder: &Recorder, world: &World) -> Seen {
+    /// Blocks until there is a batch, or until the world releases its sleeping threads.
+    pub(super) fn recv(&mut self, id: MemberId, recorder: &Recorder, world: &World) -> Seen {
         let Some(consumer) = &mut self.consumer else {
             return Seen::Nothing;
         };
 
+        let max = world.settings.linger(id).map_or(1, |linger| linger.batch);
+
         recorder.begin_receive();
-        let received = consumer.recv(1);
-        world.require_woken_in_time(received.as_ref().err());
+        let received = consumer.recv(max);
+
+        let is_short = received
+            .as_ref()
+            .is_ok_and(|it| (1..max).contains(&it.len()));
+        if !(is_short && world.may_linger(id)) {
+            world.require_woken_in_time(received.as_ref().err());
+        }
 
         match received {
             Ok(batch) => {
@@ -161,8 +170,9 @@ impl Pull {
 
 fn seen_after(error: RecvError) -> Seen {
     match error {
-        RecvError::Closed => Seen::Ended,
-        _ => Seen::Nothing,
+        RecvError::Empty | RecvError::Cancelled => Seen::Nothing,
+        RecvError::Closed => Seen::Ended(End::Clean),
+        error => Seen::Ended(end_after(error.into())),
     }
 }
 

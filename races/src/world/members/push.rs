@@ -8,7 +8,7 @@ use ringlog::executor::{Step, Task};
 use ringlog::{Batch, Error, Failure, Group, Record, Subscription};
 
 use super::recorder::Recorder;
-use crate::history::Seen;
+use crate::history::{End, Seen};
 use crate::payload::Payload;
 use crate::scenario::{Behavior, Driver, Outcome, Settlement};
 use crate::world::background::Spawned;
@@ -53,7 +53,7 @@ impl Push {
             Step::Idle(_) => Seen::Nothing,
             Step::Done => {
                 self.task = None;
-                Seen::Ended
+                Seen::Ended(End::Stopped)
             }
         }
     }
@@ -78,8 +78,11 @@ fn handle_record(record: Record<'_, Payload>, recorder: &Recorder) -> Result<(),
 /// The first record decides what happens to the batch.
 fn handle_batch(batch: &Batch<'_, Payload>, recorder: &Recorder) -> Result<(), Failure> {
     let in_flight = recorder.received_batch(batch);
-    let first = batch.iter().next().expect("a batch is never empty");
+    if let Some(tick) = in_flight.tick {
+        return recorder.returns(&in_flight, recorder.outcome_of_tick(tick));
+    }
 
+    let first = batch.iter().next().expect("only a tick is empty");
     match recorder.behavior(first) {
         Behavior::Returns(outcome) => recorder.returns(&in_flight, outcome),
         Behavior::TakesSteps => {

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use ringlog::time::Clock;
 use ringlog::{Batch, Failure, Record};
 
-use crate::history::{self, Delivery, END, Span};
+use crate::history::{self, Delivery, END, Span, Tick};
 use crate::payload::Payload;
 use crate::scenario::{Behavior, Outcome};
-use crate::world::settling::{InFlight, record_unconfirmed, result_of};
+use crate::world::settling::{InFlight, effect_on, record_unconfirmed, result_of};
 use crate::world::{Environment, TOPIC};
 
 pub(super) struct Recorder {
@@ -65,6 +65,12 @@ impl Recorder {
                     settle.span.end = end;
                 }
             }
+
+            let ticks = history.ticks.iter_mut();
+            let own = ticks.filter(|tick| tick.member == self.member);
+            for failure in own.filter_map(|tick| tick.failure.as_mut()) {
+                failure.end = failure.end.min(end);
+            }
         });
         result
     }
@@ -75,7 +81,28 @@ impl Recorder {
     }
 
     pub(super) fn received_batch(&self, batch: &Batch<'_, Payload>) -> InFlight {
-        self.received_all(Vec::from_iter(batch))
+        InFlight {
+            tick: batch
+                .is_empty()
+                .then(|| self.record_tick(batch.partition())),
+            ..self.received_all(Vec::from_iter(batch))
+        }
+    }
+
+    /// Adds a tick to the history, and returns its index.
+    fn record_tick(&self, partition: u32) -> usize {
+        let tick = Tick {
+            span: history::since(self.receive_start.load(Relaxed)),
+            group: self.group,
+            member: self.member,
+            partition,
+            failure: None,
+        };
+
+        history::write(|history| {
+            history.ticks.push(tick);
+            history.ticks.len() - 1
+        })
     }
 
     fn received_all(&self, records: Vec<Record<'_, Payload>>) -> InFlight {
@@ -84,6 +111,8 @@ impl Recorder {
 
         InFlight {
             deliveries: deliveries.collect(),
+            tick: None,
+            group: self.group,
             is_partition_order: self.is_partition_order,
         }
     }
@@ -129,12 +158,22 @@ impl Recorder {
         self.environment.records.behavior(id, self.group)
     }
 
+    /// Returns what the handler does with the tick that has this index.
+    pub(super) fn outcome_of_tick(&self, tick: usize) -> Outcome {
+        if self.environment.is_ending.load(Relaxed) {
+            return Outcome::Ack;
+        }
+        self.environment.records.outcome_of_tick(tick)
+    }
+
     /// Records that the handler returns now, and gives it the result to return.
     pub(super) fn returns(&self, in_flight: &InFlight, outcome: Outcome) -> Result<(), Failure> {
         let span = history::begin();
         self.last_return.store(span.start, Relaxed);
 
-        record_unconfirmed(&in_flight.open(), outcome, span);
+        let open = in_flight.open();
+        record_unconfirmed(&open, effect_on(&open, outcome), span);
+        in_flight.record_end_of_tick(outcome, span);
         result_of(outcome)
     }
 }

@@ -10,8 +10,9 @@ use std::task::{Poll, Waker};
 use ringlog::future::OwnedRecord;
 use ringlog::{Consumer, Error};
 
+use super::end_after;
 use super::recorder::Recorder;
-use crate::history::Seen;
+use crate::history::{End, Seen};
 use crate::payload::Payload;
 use crate::scenario::{Behavior, Outcome, Settlement};
 use crate::world::settling::{choose, outcome_of};
@@ -92,9 +93,9 @@ impl Run {
         let events = self.calls.events.get();
 
         let poll = recorder.poll_handler(|| waiter.poll(|cx| future.as_mut().poll(cx)));
-        if poll.is_ready() {
+        if let Poll::Ready(result) = poll {
             self.future = None;
-            return Seen::Ended;
+            return Seen::Ended(result.map_or_else(end_after, |()| End::Clean));
         }
         Seen::done_if(self.calls.events.get() > events)
     }

@@ -48,7 +48,11 @@ impl World {
         }
 
         let result = select.ready(&mut consumers);
-        self.require_woken_in_time(result.as_ref().err());
-        result.ok().map(|index| selected[index])
+        let ready = result.as_ref().ok().map(|&index| selected[index]);
+
+        if !ready.is_some_and(|id| self.may_linger(id)) {
+            self.require_woken_in_time(result.as_ref().err());
+        }
+        ready
     }
 }

@@ -3,11 +3,13 @@
 use std::task::Poll;
 
 use futures_util::StreamExt;
+use futures_util::stream::FusedStream;
 use ringlog::Consumer;
 use ringlog::future::Deliveries;
 
+use super::end_after;
 use super::recorder::Recorder;
-use crate::history::Seen;
+use crate::history::{End, Seen};
 use crate::payload::Payload;
 use crate::scenario::Then;
 use crate::world::receipts::Receipts;
@@ -31,8 +33,12 @@ impl Stream {
     ) -> Seen {
         recorder.begin_receive();
         let delivery = match waiter.poll(|cx| self.0.poll_next_unpin(cx)) {
-            Poll::Ready(Some(delivery)) => delivery,
-            Poll::Ready(None) => return Seen::Ended,
+            Poll::Ready(Some(Ok(delivery))) => delivery,
+            Poll::Ready(Some(Err(error))) => {
+                require!(self.0.is_terminated(), "a stream outlives its error", error);
+                return Seen::Ended(end_after(error));
+            }
+            Poll::Ready(None) => return Seen::Ended(End::Clean),
             Poll::Pending => return Seen::Nothing,
         };
 
