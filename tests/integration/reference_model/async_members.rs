@@ -12,12 +12,12 @@ use std::task::Context;
 
 use futures::StreamExt;
 use futures::channel::oneshot;
-use ringlog::{Consumer, DeliveryOrder, Failure, Record};
+use ringlog::{Consumer, DeliveryOrder, Error, Failure, Record, RecvError};
 
-use super::super::model::{BatchSize, Event, Settlement};
+use super::super::model::{BatchSize, Event, Refusal, Settlement};
 use super::super::scenario::{Driver, Fault, MemberSpec};
 use super::{
-    Call, Calls, Handle, Harness, Member, Payload, Seen, follow_scripts, outcome, settlement,
+    Call, Calls, Handle, Harness, Member, Payload, Scripts, Seen, outcome, refusal, settlement,
 };
 use crate::support::tasks::yield_now;
 
@@ -26,13 +26,14 @@ pub(super) type Suspended = Arc<Mutex<Vec<(usize, oneshot::Sender<()>)>>>;
 
 /// What an async member has done. Each member numbers its handler calls.
 pub(super) enum Report {
-    Started(usize, Vec<Seen>),
+    /// A handler has started with records of this partition, or with a tick.
+    Started(usize, usize, Vec<Seen>),
     /// A handler has returned, or its future has been dropped.
     Finished(usize, Option<Settlement>),
     /// A poll of the member's future has ended. Only members in key order report this.
     Pending,
     /// The member's future has completed.
-    Ended,
+    Ended(Result<(), Error>),
 }
 
 /// A handler that has started and not finished.
@@ -85,6 +86,7 @@ impl Drop for Finish {
 struct Handler {
     reporter: Reporter,
     calls: usize,
+    scripts: Scripts,
     /// This is `None` if handlers only yield, and do not wait for steps.
     suspended: Option<Suspended>,
 }
@@ -92,12 +94,14 @@ struct Handler {
 impl Handler {
     fn call(
         &mut self,
+        partition: u32,
         records: &[Record<'_, Payload>],
     ) -> impl Future<Output = Result<(), Failure>> + use<> {
-        let (steps, fault) = follow_scripts(records);
+        let (steps, fault) = self.scripts.follow(records);
         self.calls += 1;
         let records = records.iter().copied().map(Seen::new).collect();
-        self.reporter.report(Report::Started(self.calls, records));
+        self.reporter
+            .report(Report::Started(self.calls, partition as usize, records));
         let finish = Finish {
             reporter: self.reporter.clone(),
             number: self.calls,
@@ -120,28 +124,40 @@ impl Handler {
 }
 
 /// Runs a member until it ends. The model's stats show whether each settle has had its effect.
-async fn consume(mut consumer: Consumer<Payload>, spec: MemberSpec, mut handler: Handler) {
+async fn consume(
+    mut consumer: Consumer<Payload>,
+    spec: MemberSpec,
+    mut handler: Handler,
+) -> Result<(), Error> {
     match spec.driver {
-        Driver::RecvAsync => {
-            while let Ok(batch) = consumer.recv_async(spec.max_batch()).await {
-                let call = handler.call(&Vec::from_iter(&batch));
-                let _ = match call.await {
-                    Ok(()) => batch.ack(),
-                    Err(failure) => batch.nack(failure),
-                };
-            }
-        }
+        Driver::RecvAsync => loop {
+            let batch = match consumer.recv_async(spec.max_batch()).await {
+                Err(RecvError::Closed) => return Ok(()),
+                received => received?,
+            };
+
+            let call = handler.call(batch.partition(), &Vec::from_iter(&batch));
+            let _ = match call.await {
+                Ok(()) => batch.ack(),
+                Err(failure) => batch.nack(failure),
+            };
+        },
         Driver::Stream => {
             let mut deliveries = consumer.into_stream();
-            while let Some(Ok(delivery)) = deliveries.next().await {
-                let result = handler.call(&[delivery.as_record()]).await;
+            while let Some(delivery) = deliveries.next().await {
+                let delivery = delivery?;
+                let result = handler
+                    .call(delivery.partition(), &[delivery.as_record()])
+                    .await;
                 let _ = delivery.settle(result);
             }
+            Ok(())
         }
         _ => {
-            let call =
-                |record: ringlog::future::OwnedRecord<Payload>| handler.call(&[record.as_record()]);
-            let _ = consumer.run(spec.concurrency(), call).await;
+            let call = |record: ringlog::future::OwnedRecord<Payload>| {
+                handler.call(record.partition(), &[record.as_record()])
+            };
+            consumer.run(spec.concurrency(), call).await
         }
     }
 }
@@ -164,6 +180,7 @@ impl Harness {
         let handler = Handler {
             reporter: reporter.clone(),
             calls: 0,
+            scripts: Scripts::new(spec),
             suspended,
         };
         let is_key_order = self.model.groups[group].spec.order == DeliveryOrder::Key;
@@ -178,8 +195,8 @@ impl Harness {
                 poll
             };
 
-            poll_fn(poll_and_report).await;
-            reporter.report(Report::Ended);
+            let result = poll_fn(poll_and_report).await;
+            reporter.report(Report::Ended(result));
         }))
     }
 
@@ -225,14 +242,13 @@ impl Harness {
         let group = &mut self.model.groups[group];
         running.len() < group.member(member).spec.concurrency()
             && !(is_busy && group.spec.order == DeliveryOrder::Partition)
-            && !self.ending.contains(&member)
+            && !self.ending.contains_key(&member)
     }
 
     pub(super) fn replay_async(&mut self, group: usize, member: usize, report: Report) {
         let spec = self.model.groups[group].member(member).spec;
         match report {
-            Report::Started(number, records) => {
-                let partition = records[0].partition;
+            Report::Started(number, partition, records) => {
                 assert!(
                     self.may_start(group, member, partition),
                     "{member} is busy: {records:?}"
@@ -278,17 +294,40 @@ impl Harness {
                 self.model.deliveries[id].is_borrowed = false;
             }
             Report::Pending => self.admit_blocked_records(group, member),
-            Report::Ended => {
-                self.ask_in_model(group, member);
-                assert!(
-                    self.ending.contains(&member),
-                    "{member} has ended too early"
-                );
-                self.model.groups[group].events.insert(Event::Ended);
-                self.members.retain(|other| other.id != member);
-                self.model.leave(group, member);
-            }
+            Report::Ended(result) => self.replay_end(group, member, result),
         }
+    }
+
+    /// Checks that a member has ended at the right time and for the right reason, and removes it.
+    fn replay_end(&mut self, group: usize, member: usize, result: Result<(), Error>) {
+        // The receive that has found the end has also ended a stall.
+        if !self.ending.contains_key(&member) {
+            self.model.groups[group].member(member).stalled = false;
+        }
+
+        self.ask_in_model(group, member);
+        let Some(&found) = self.ending.get(&member) else {
+            panic!("{member} has ended too early: {result:?}");
+        };
+
+        // One of the last calls of `run` can have failed since it has found its end.
+        let is_at_halt = self.model.has_partition_at_halt(group, member);
+        let expected = match found {
+            Refusal::Halted => found,
+            _ => self.model.explain_end(group, member),
+        };
+        if let Err(Error::Halted(halt)) = &result
+            && is_at_halt
+        {
+            self.check_told_halt(group, halt);
+        }
+        let actual = result.map_or_else(refusal, |()| Refusal::Closed);
+        assert_eq!(actual, expected, "the end of {member}");
+
+        self.model.tell(group, member, expected);
+        self.model.groups[group].events.insert(Event::Ended);
+        self.members.retain(|other| other.id != member);
+        self.model.leave(group, member);
     }
 
     /// Repeats the receives that a member has made before its task went to sleep. Although they have
@@ -307,7 +346,13 @@ impl Harness {
     /// effects: it builds dead letters, and it can report that the member is finished.
     fn ask_in_model(&mut self, group: usize, member: usize) {
         let concurrency = self.model.groups[group].member(member).spec.concurrency();
-        let mut has_asked_all = self.deliveries_of(member).len() < concurrency;
+        if self.deliveries_of(member).len() == concurrency || self.ending.contains_key(&member) {
+            return;
+        }
+
+        self.model.forget_moved_timers(group, member);
+
+        let mut has_asked_all = true;
         for partition in self.model.groups[group].partitions_of(member) {
             if !self.may_start(group, member, partition) {
                 has_asked_all = false;
@@ -321,11 +366,16 @@ impl Harness {
                 "async member {member} is idle although it has records"
             );
         }
-        let cannot_wait = self.model.closed && self.deliveries_of(member).is_empty();
-        if has_asked_all && (cannot_wait || self.model.is_finished(group, member)) {
-            self.ending.insert(member);
-            self.model.note_end_of_member(group, member);
-        }
+
+        // `run` waits for its calls, unless their results can no longer bring it a record.
+        let is_idle = self.deliveries_of(member).is_empty();
+        let end = if is_idle || (has_asked_all && self.model.is_finished(group, member)) {
+            self.model.end_consumer(group, member)
+        } else {
+            let is_stopped = self.model.is_stopped_by_halts(group, member);
+            is_stopped.then_some(Refusal::Halted)
+        };
+        self.ending.extend(end.map(|end| (member, end)));
     }
 
     /// Checks that no task could start a handler, has outlived a lease in `run`, or should end.
@@ -337,7 +387,7 @@ impl Harness {
             if self.deliveries_of(id).is_empty() {
                 self.model.groups[group].member(id).stalled = false;
             }
-            // A member that could start a handler is waiting, and still is at the next tick.
+            // A member that could start a handler is waiting, and still is at the next advance.
             let concurrency = self.model.groups[group].member(id).spec.concurrency();
             if self.deliveries_of(id).len() < concurrency {
                 self.model.groups[group].renew_poll_deadline(id, self.model.now + 1);
@@ -348,7 +398,7 @@ impl Harness {
             self.ask_in_model(group, id);
             let running = self.deliveries_of(id);
             assert!(
-                !(self.ending.contains(&id) && running.is_empty()),
+                !(self.ending.contains_key(&id) && running.is_empty()),
                 "{id} has not ended"
             );
             if self.model.groups[group].member(id).spec.driver == Driver::Run {

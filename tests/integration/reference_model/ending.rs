@@ -1,11 +1,11 @@
-//! The model's rules for the end of a topic.
+//! The model's rules for the end of a topic, and for what a consumer is told when it ends.
 //!
 //! An end and a close both *seal* the topic. After an end, groups and members can still join, and
 //! each member runs until its partitions are finished.
 
 use ringlog::DeliveryOrder;
 
-use super::{Event, Model};
+use super::{Event, Model, Progress, Refusal};
 
 impl Model {
     /// Returns whether the topic accepts no more records.
@@ -32,13 +32,103 @@ impl Model {
     /// not wait even otherwise, unless it is a `run` that has calls.
     pub(in super::super) fn is_finished(&self, index: usize, member: usize) -> bool {
         let group = &self.groups[index];
-        let is_finished = |&partition: &usize| {
-            self.has_ended(index, partition)
-                || self.is_halted(index, partition)
-                || self.is_cut_off_by_upstream(index, partition)
-        };
+        let is_finished = |&partition: &usize| self.is_partition_finished(index, partition);
 
         group.deleted || (self.is_sealed() && group.partitions_of(member).iter().all(is_finished))
+    }
+
+    pub(super) fn is_partition_finished(&self, group: usize, partition: usize) -> bool {
+        self.has_ended(group, partition)
+            || (self.is_sealed() && self.is_halted(group, partition))
+            || self.is_cut_off_by_upstream(group, partition)
+    }
+
+    /// Ends a consumer that has found no records and runs no handler, if nothing more can reach it.
+    /// Returns what it is told.
+    pub(in super::super) fn end_consumer(
+        &mut self,
+        group: usize,
+        member: usize,
+    ) -> Option<Refusal> {
+        let is_done = self.closed
+            || self.is_finished(group, member)
+            || self.waits_only_for_receipts(group, member);
+        if is_done {
+            self.note_end_of_member(group, member);
+        }
+
+        if self.is_stopped_by_halts(group, member) {
+            return Some(Refusal::Halted);
+        }
+        is_done.then(|| self.explain_end(group, member))
+    }
+
+    /// Returns the reason for the end of a consumer. It is `Closed` only if all records that remain
+    /// are in flight.
+    pub(in super::super) fn explain_end(&self, group: usize, member: usize) -> Refusal {
+        if self.has_partition_behind_halt(group, member) {
+            return Refusal::Halted;
+        }
+
+        let group = &self.groups[group];
+        let partitions = group.last_partitions_of(member).into_iter();
+        let remaining = |progress: &Progress| progress.unacked() - progress.in_flight_len() as u64;
+
+        match partitions.map(|p| remaining(&group.partitions[p])).sum() {
+            0 => Refusal::Closed,
+            unacked => Refusal::Incomplete(unacked),
+        }
+    }
+
+    /// Returns whether the topic has ended, all records that remain for a consumer are in flight, and
+    /// it has some of them. In a group that retries it would wait for longer than a scenario lasts.
+    fn waits_only_for_receipts(&self, index: usize, member: usize) -> bool {
+        let group = &self.groups[index];
+        let has_delivered_all = |&partition: &usize| {
+            let progress = &group.partitions[partition];
+            let has_no_more = progress.queue.is_empty()
+                || self.is_at_upstream_halt(index, partition, progress.next_new());
+
+            (has_no_more && !progress.has_redelivery())
+                || self.is_partition_finished(index, partition)
+        };
+
+        self.finished
+            && group.spec.halts
+            && self.has_records_in_flight(index, member)
+            && group.partitions_of(member).iter().all(has_delivered_all)
+    }
+
+    pub(super) fn has_records_in_flight(&self, group: usize, member: usize) -> bool {
+        let partitions = self.groups[group].partitions.iter();
+        let mut in_flight = partitions.flat_map(|progress| progress.in_flight());
+
+        in_flight.any(|(_, delivery)| self.deliveries[delivery].member == member)
+    }
+
+    /// Notes that a consumer has been told why it has ended.
+    pub(in super::super) fn tell(&mut self, group: usize, member: usize, end: Refusal) {
+        let state = self.groups[group].member(member);
+        let driver = state.spec.driver;
+        state.told = Some(end);
+
+        let spec = self.groups[group].spec;
+        self.note(match end {
+            Refusal::Halted if spec.halts => Event::ToldHalted(driver),
+            Refusal::Halted => Event::ToldHaltedUpstream(driver),
+            Refusal::Incomplete(_) => Event::ToldIncomplete(driver),
+            _ => Event::ToldClosed(driver),
+        });
+
+        if end == Refusal::Halted && !self.is_sealed() {
+            self.note(Event::HaltedWhileOpen(driver));
+        }
+        if end != Refusal::Closed && spec.after != 0 && !self.groups[group].deleted {
+            self.note(Event::CutOff);
+        }
+        if end == Refusal::Closed && !self.closed && self.has_records_in_flight(group, member) {
+            self.note(Event::EndedWithReceipts);
+        }
     }
 
     /// Notes that a member has learned that it is finished. It may never ask for records again, so

@@ -57,6 +57,13 @@ impl Model {
         }
     }
 
+    /// Returns whether `group` runs after `upstream`, directly or not.
+    pub(in super::super) fn runs_after(&self, group: usize, upstream: usize) -> bool {
+        let mut direct = self.groups[group].spec.upstream();
+
+        direct.any(|up| up == upstream || self.runs_after(up, upstream))
+    }
+
     pub(super) fn has_valid_upstream(&self, spec: GroupSpec) -> bool {
         let is_valid = |up: &Group| !(up.deleted || up.spec.drops());
         spec.upstream()

@@ -4,13 +4,21 @@
 //! order, records above it can still be in flight. They are settled as usual, except that their
 //! failures do not move the halt.
 
+use ringlog::DeliveryOrder;
+
 use super::super::scenario::Fault;
 use super::{Event, Group, Model, Progress, State};
 
 pub(super) const HALTED: State = State::Backoff { due: u64::MAX };
 
 impl Progress {
+    /// Returns the halted record, or else the one before which a tick has failed.
     pub(super) fn halted_offset(&self) -> Option<u64> {
+        self.halted_record()
+            .or(self.failed_tick.map(|_| self.next_new()))
+    }
+
+    fn halted_record(&self) -> Option<u64> {
         let halted = self.window.iter().find(|(_, entry)| entry.state == HALTED);
 
         halted.map(|(&offset, _)| offset)
@@ -18,7 +26,12 @@ impl Progress {
 
     /// Returns the halted record, with its fault and the kind of its error.
     pub(in super::super) fn halt(&self) -> Option<(u64, (Fault, &'static str))> {
-        self.halted_offset().zip(self.halt_cause)
+        let of_tick = self.failed_tick.map(|fault| match fault {
+            Fault::Postpone(_) => (self.next_new(), (fault, "Postponed")),
+            _ => (self.next_new(), (fault, "Error")),
+        });
+
+        self.halted_record().zip(self.halt_cause).or(of_tick)
     }
 
     pub(in super::super) fn is_above_halt(&self, offset: u64) -> bool {
@@ -34,9 +47,9 @@ impl Progress {
         self.unsettled().any(|offset| offset < halted.min(target))
     }
 
-    /// Returns whether the oldest unsettled record has halted.
+    /// Returns whether all records before the halt are settled.
     pub(super) fn has_reached_halt(&self) -> bool {
-        self.describe(self.committed()).state == HALTED
+        self.halted_offset() == Some(self.committed())
     }
 }
 
@@ -51,7 +64,7 @@ impl Group {
             self.events.insert(Event::FailedAboveHalt);
             return;
         }
-        if let Some(later) = progress.halted_offset() {
+        if let Some(later) = progress.halted_record() {
             progress.entry(later).state = State::Ready;
             self.events.insert(Event::FailedBelowHalt);
         }
@@ -90,8 +103,90 @@ impl Model {
             .any(|up| self.is_stopped_by_halt(up, partition) && committed(group) >= committed(up))
     }
 
-    fn is_stopped_by_halt(&self, group: usize, partition: usize) -> bool {
+    pub(super) fn is_stopped_by_halt(&self, group: usize, partition: usize) -> bool {
         self.is_halted(group, partition) || self.waits_for_halted_upstream(group, partition)
+    }
+
+    pub(in super::super) fn can_halt_upstream(&self, group: usize) -> bool {
+        (0..group).any(|up| self.groups[up].spec.halts && self.runs_after(group, up))
+    }
+
+    /// Returns whether a partition could move between members while it is at a halt. In a deleted group,
+    /// the model does not know which of them is then told of that halt.
+    pub(in super::super) fn may_pass_on_halt(&self) -> bool {
+        self.groups.iter().enumerate().any(|(index, group)| {
+            let has_owners = group.spec.order == DeliveryOrder::Partition;
+
+            has_owners
+                && group.members.len() > 1
+                && (group.spec.halts || self.can_halt_upstream(index))
+        })
+    }
+
+    /// Returns whether a group has reached its own halt or an upstream one, even if it is paused.
+    pub(super) fn is_at_halt(&self, group: usize, partition: usize) -> bool {
+        let progress = &self.groups[group].partitions[partition];
+
+        progress.has_reached_halt()
+            || self.is_at_upstream_halt(group, partition, progress.committed())
+    }
+
+    /// Returns whether an upstream group is at a halt, and will pass on no record from `offset` on.
+    pub(super) fn is_at_upstream_halt(&self, group: usize, partition: usize, offset: u64) -> bool {
+        self.groups[group].spec.upstream().any(|up| {
+            self.is_at_halt(up, partition)
+                && offset >= self.groups[up].partitions[partition].committed()
+        })
+    }
+
+    /// Returns whether a stage has delivered every record before an upstream halt.
+    fn has_delivered_up_to_halt(&self, group: usize, partition: usize) -> bool {
+        let progress = &self.groups[group].partitions[partition];
+
+        !progress.has_redelivery()
+            && self.is_at_upstream_halt(group, partition, progress.next_new())
+    }
+
+    /// Returns whether a halt keeps further records of one of its partitions from a member.
+    pub(super) fn has_partition_behind_halt(&self, group: usize, member: usize) -> bool {
+        let partitions = self.groups[group].last_partitions_of(member);
+
+        partitions
+            .iter()
+            .any(|&p| self.is_at_halt(group, p) || self.has_delivered_up_to_halt(group, p))
+    }
+
+    pub(in super::super) fn has_partition_at_halt(&self, group: usize, member: usize) -> bool {
+        let partitions = self.groups[group].last_partitions_of(member);
+
+        partitions.iter().any(|&p| self.is_at_halt(group, p))
+    }
+
+    /// Returns whether a group, or one that it runs after at any depth, has reached a halt and is
+    /// not paused.
+    pub(super) fn has_halt_ahead(&self, group: usize, partition: usize) -> bool {
+        let group = &self.groups[group];
+        let is_halted = !group.paused && group.partitions[partition].has_reached_halt();
+        let mut upstream = group.spec.upstream();
+
+        is_halted || upstream.any(|up| self.has_halt_ahead(up, partition))
+    }
+
+    /// Returns whether a consumer has a partition, and halts have stopped all that it could be given.
+    /// It does not wait for its own receipts to reach an upstream halt.
+    pub(in super::super) fn is_stopped_by_halts(&self, index: usize, member: usize) -> bool {
+        let group = &self.groups[index];
+        let has_receipts = self.has_records_in_flight(index, member);
+
+        let is_stopped = |partition: usize| {
+            self.has_halt_ahead(index, partition)
+                && (self.is_at_halt(index, partition)
+                    || (has_receipts && self.has_delivered_up_to_halt(index, partition)))
+        };
+
+        let is_readable = |&p: &usize| group.readers(p).any(|reader| reader.id == member);
+        let mut readable = (0..self.spec.partitions).filter(is_readable);
+        !group.partitions_of(member).is_empty() && readable.all(is_stopped)
     }
 
     /// Returns whether a publisher that finds a partition full must fail instead of waiting.

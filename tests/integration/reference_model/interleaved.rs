@@ -37,6 +37,7 @@ const TOPIC: TopicSpec = TopicSpec {
     fails_often: false,
     has_halts: false,
     may_finish: false,
+    has_timers: false,
 };
 
 const GROUP: GroupSpec = GroupSpec {
@@ -61,6 +62,8 @@ const MEMBER: MemberSpec = MemberSpec {
     driver: Driver::PushRecords,
     fixed_partition: None,
     prefetch: None,
+    linger: None,
+    tick: None,
 };
 
 /// A push member that waits for the test in each call, and whenever it is idle.

@@ -25,8 +25,9 @@ impl Progress {
     /// Returns the offsets for which `retry_now` and `dead_letter_now` are worth a try.
     pub(in super::super) fn likely_retries(&self) -> Vec<u64> {
         let known = self.window.keys().chain(self.inherited.keys());
+        let records = known.chain(self.redriven.keys()).copied();
 
-        Vec::from_iter(known.chain(self.redriven.keys()).copied())
+        Vec::from_iter(records.chain(self.failed_tick.map(|_| self.next_new())))
     }
 
     /// Returns the redriven records that take turns with their keys, and those keys. A record begins
@@ -208,6 +209,9 @@ impl Model {
         offset: u64,
     ) -> Result<bool, Refusal> {
         self.check_changeable(group, partition)?;
+        if self.repair_tick(group, partition, offset) {
+            return Ok(true);
+        }
         if !self.waits_for_retry(group, partition, offset) {
             return Ok(false);
         }

@@ -264,6 +264,13 @@ impl Model {
 
     /// Returns how many new records may be admitted.
     pub(super) fn room(&mut self, group: usize, partition: usize) -> usize {
+        if self.groups[group].partitions[partition]
+            .failed_tick
+            .is_some()
+        {
+            return 0;
+        }
+
         let blocked = self.blocked_len(group, partition);
         let default_max_waiting = if self.spec.is_durable {
             DURABLE_MAX_WAITING

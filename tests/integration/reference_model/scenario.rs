@@ -132,6 +132,8 @@ pub(super) struct TopicSpec {
     pub(super) has_halts: bool,
     /// Whether the scenario may end the topic.
     pub(super) may_finish: bool,
+    /// Whether members may linger, and tick if their group halts.
+    pub(super) has_timers: bool,
 }
 
 impl TopicSpec {
@@ -230,6 +232,17 @@ pub(super) struct MemberSpec {
     pub(super) fixed_partition: Option<usize>,
     /// For `recv_async` this is also the largest batch, and for `run` the concurrency.
     pub(super) prefetch: Option<usize>,
+    pub(super) linger: Option<u64>,
+    pub(super) tick: Option<TickSpec>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TickSpec {
+    pub(super) period: u64,
+    /// A handler fails each tick whose number is a multiple of this. The first has the number 1.
+    pub(super) fails_every: u32,
+    /// The number of the scenario's steps that run inside a handler at each tick.
+    pub(super) steps: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -249,6 +262,10 @@ impl Driver {
             self,
             Self::PushRecords | Self::PushBatches | Self::PushPerPartition
         )
+    }
+
+    pub(super) fn takes_batches(self) -> bool {
+        matches!(self, Self::Pull | Self::PushBatches | Self::RecvAsync)
     }
 
     pub(super) fn is_async(self) -> bool {
@@ -449,6 +466,7 @@ impl Scenario {
             partitions = 9;
         }
 
+        let has_timers = setup[4][10] % 8 == 7;
         let mut topic = TopicSpec {
             partitions,
             capacity: combination
@@ -463,14 +481,16 @@ impl Scenario {
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == DeliveryOrder::Key,
             delay_capacity: None,
-            weights: weights.filter(|_| partitions > 1),
+            // The model does not know what a tick or a linger costs a priority level.
+            weights: weights.filter(|_| partitions > 1 && !has_timers),
             wildcards: setup[1][13],
             has_exclusions: false,
             max_wait: None,
             is_durable: false,
             fails_often: setup[4][15] % 4 == 3,
-            has_halts: setup[4][14] % 8 == 7,
+            has_halts: setup[4][14] % 8 == 7 || (has_timers && setup[4][14] % 2 == 1),
             may_finish: setup[4][13] % 8 == 7,
+            has_timers,
         };
         // With an age limit, the harness makes the groups skip expired records before each publish.
         // It cannot do that for a record that becomes due just when another one expires.
@@ -497,9 +517,15 @@ impl Scenario {
                 ..
             } = combination;
             let group = with_filter(more, &topic, group(u, &topic, order, policy, has_lease)?)?;
-            let mut first = vec![Operation::CreateGroup(group), join(u, 0, driver, None)?];
+            let mut first = vec![
+                Operation::CreateGroup(group),
+                join(u, &topic, 0, driver, None)?,
+            ];
             if chance(u, 2)? {
-                first.insert(u.int_in_range(1..=2)?, join(u, 0, Driver::Pull, None)?);
+                first.insert(
+                    u.int_in_range(1..=2)?,
+                    join(u, &topic, 0, Driver::Pull, None)?,
+                );
             }
             if topic.has_exclusions && !group.drops() {
                 first.extend(stages(more, &topic, driver)?);
@@ -666,6 +692,11 @@ fn with_filter(u: &mut Unstructured<'_>, topic: &TopicSpec, spec: GroupSpec) -> 
         return Ok(spec);
     }
 
+    // Nor do they show whether the receive has looked at its timers before or after them.
+    if topic.is_durable && topic.has_timers {
+        return Ok(spec);
+    }
+
     let filters = [
         None,
         None,
@@ -698,7 +729,10 @@ fn stages(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result
         let spec = group(u, topic, order, policy, has_lease)?;
         let spec = with_filter(u, topic, GroupSpec { after, ..spec })?;
         let driver = *u.choose(&[Driver::Pull, driver, driver])?;
-        operations.extend([Operation::CreateGroup(spec), join(u, index, driver, None)?]);
+        operations.extend([
+            Operation::CreateGroup(spec),
+            join(u, topic, index, driver, None)?,
+        ]);
     }
     Ok(operations)
 }
@@ -734,18 +768,51 @@ fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
 
 fn join(
     u: &mut Unstructured<'_>,
+    topic: &TopicSpec,
     group: usize,
     driver: Driver,
     fixed_partition: Option<usize>,
 ) -> Result<Operation> {
     let prefetch = *u.choose(&[None, None, None, Some(1), Some(2), Some(3)])?;
-    Ok(Operation::Join {
-        group,
-        spec: MemberSpec {
-            driver,
-            fixed_partition,
-            prefetch,
-        },
+    let spec = MemberSpec {
+        driver,
+        fixed_partition,
+        prefetch,
+        linger: None,
+        tick: None,
+    };
+
+    let spec = with_timers(u, topic, spec)?;
+    Ok(Operation::Join { group, spec })
+}
+
+/// May give a member timers, occasionally also one that it must refuse.
+fn with_timers(
+    u: &mut Unstructured<'_>,
+    topic: &TopicSpec,
+    spec: MemberSpec,
+) -> Result<MemberSpec> {
+    if !topic.has_timers {
+        return Ok(spec);
+    }
+
+    let may_be_invalid = chance(u, 16)?;
+    if !spec.driver.takes_batches() && !(may_be_invalid && spec.driver.is_push()) {
+        return Ok(spec);
+    }
+
+    let linger = *u.choose(&[Some(3), Some(1), Some(2), Some(8), None])?;
+    let tick = TickSpec {
+        period: *u.choose(&[2, 1, 3, 7])?,
+        fails_every: *u.choose(&[u32::MAX, u32::MAX, 2, 5])?,
+        steps: *u.choose(&[0, 0, 0, 3])?,
+    };
+    let has_ticks = (topic.has_halts || may_be_invalid) && !chance(u, 4)?;
+
+    Ok(MemberSpec {
+        linger,
+        tick: has_ticks.then_some(tick),
+        ..spec
     })
 }
 
@@ -828,6 +895,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             call: *u.choose(&[Control::RetryNow, Control::DeadLetterNow])?,
         },
         194..=197 if topic.may_finish => Operation::Finish,
+        150..=169 if topic.has_timers => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
         130..=199 => Operation::Settle {
             delivery: index(u)?,
             call: settle(u, topic)?,
@@ -846,7 +914,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 None
             };
             let (group, driver) = (index(u)?, *u.choose(&drivers)?);
-            join(u, group, driver, fixed)?
+            join(u, topic, group, driver, fixed)?
         }
         233..=236 => Operation::Leave { member: index(u)? },
         237..=241 => Operation::Seek {

@@ -123,7 +123,7 @@ impl Harness {
         if self.model.groups[group].spec.after == 0 {
             max
         } else {
-            max.min(actual)
+            max.min(actual.max(1))
         }
     }
 

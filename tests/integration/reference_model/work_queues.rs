@@ -69,6 +69,8 @@ fn join(driver: Driver) -> Step {
         driver,
         fixed_partition: None,
         prefetch: None,
+        linger: None,
+        tick: None,
     };
 
     Step::new(Operation::Join { group: 0, spec })
