@@ -3,11 +3,12 @@
 //! Run it with `cargo bench -p ringlog-benches --bench timers`, which needs two idle cores and takes
 //! about a minute.
 
-use std::sync::mpsc;
+use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Result, ensure};
+use core_affinity::CoreId;
 use hdrhistogram::Histogram;
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
@@ -23,6 +24,10 @@ const IDLE_TIME: Duration = Duration::from_micros(300);
 
 /// The table of throughput has the median of the rounds.
 const ROUNDS: usize = 9;
+
+/// The cores that the process may use, from before any thread is pinned.
+static CORES: LazyLock<Vec<CoreId>> =
+    LazyLock::new(|| core_affinity::get_core_ids().unwrap_or_default());
 
 /// How a member receives its batches.
 #[derive(Clone, Copy)]
@@ -57,6 +62,9 @@ fn main() -> Result<()> {
     let is_measuring = env::args().any(|arg| arg == "--bench");
     let samples = if is_measuring { 2000 } else { 5 };
     let records = if is_measuring { 20_000_000 } else { 1000 };
+
+    // The kernel can leave two spinning threads on one core, where they take turns of milliseconds.
+    pin_to(CORES.first());
 
     println!("| Member | Lone record, p50 | p99 | Lateness of a tick, p50 | p99 |");
     println!("|---|--:|--:|--:|--:|");
@@ -183,6 +191,12 @@ fn full_speed(member: MemberConfig, wait: WaitStrategy, records: u64) -> Result<
     })
 }
 
+fn pin_to(core: Option<&CoreId>) {
+    if let Some(&core) = core {
+        core_affinity::set_for_current(core);
+    }
+}
+
 /// A running member, with its thread unless it is subscribed.
 struct Member(Option<thread::JoinHandle<Result<()>>>);
 
@@ -194,13 +208,19 @@ impl Member {
     }
 }
 
-/// Adds a member that calls `handle` for each batch.
+/// Adds a member that calls `handle` for each batch. Its first call moves it to a core of its own.
 fn start(
     group: &Group<u64>,
     member: MemberConfig,
     receive: Receive,
     mut handle: impl FnMut(&Batch<u64>) + Send + 'static,
 ) -> Result<Member> {
+    let mut own_core = CORES.last();
+    let mut handle = move |batch: &Batch<u64>| {
+        pin_to(own_core.take());
+        handle(batch);
+    };
+
     let thread = match receive {
         Receive::Subscribed | Receive::Pool => {
             let mut member = member.prefetch(BATCH_SIZE);

@@ -25,6 +25,8 @@ pub(crate) struct WakeOn {
     pub(crate) removal: bool,
     /// An upstream group stops for good, which finishes the stages that have caught up with it.
     pub(crate) upstream_stop: bool,
+    /// An upstream group halts, even ahead of the stage. That ends the wait for a full batch.
+    pub(crate) upstream_halt: bool,
     /// One of the events has already happened, so the member must acquire again before it sleeps.
     pub(crate) immediately: bool,
 }
@@ -37,6 +39,7 @@ impl WakeOn {
         at: Timestamp::MAX,
         removal: false,
         upstream_stop: false,
+        upstream_halt: false,
         immediately: false,
     };
 
@@ -61,7 +64,9 @@ impl WakeOn {
 
     /// Returns `true` if `record` is the only event that needs an entry, and none has happened.
     pub(crate) fn needs_only_record(&self) -> bool {
-        self.record.is_some() && self.publish.is_none() && !self.upstream_stop && !self.immediately
+        let needs_upstream = self.upstream_stop || self.upstream_halt;
+
+        self.record.is_some() && self.publish.is_none() && !needs_upstream && !self.immediately
     }
 
     /// Makes the events of `other` end the wait too.
@@ -73,6 +78,7 @@ impl WakeOn {
 
         self.removal |= other.removal;
         self.upstream_stop |= other.upstream_stop;
+        self.upstream_halt |= other.upstream_halt;
         self.immediately |= other.immediately;
     }
 }

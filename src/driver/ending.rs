@@ -21,8 +21,16 @@
 //! record at which it, or an upstream group at any depth, has halted. A consumer does not wait for its
 //! own receipts to reach an upstream halt.
 //!
-//! No publish may follow an upstream halt, so the halt itself [wakes](super::wakeups#stages) the stage.
-//! That need not reach each of its workers, so a consumer that finds a halt wakes the others.
+//! # Being woken by a halt
+//!
+//! No publish may follow a halt, so the halt itself must wake the consumers that it ends.
+//!
+//! - A consumer learns of a halt in its own partitions from the window, or as a
+//!   [stage](super::wakeups#stages) that waits for a record.
+//! - That does not cover the partitions of other members, or a paused stage. Once only those keep it from
+//!   ending, the consumer *watches* for halts: it has an entry in the commit waiters of each partition, and
+//!   follows steps 2 and 3 of a stage.
+//! - Members that wait together share their entries, so the one that finds a halt wakes the others.
 //!
 //! # Why
 //!
@@ -40,7 +48,7 @@ use crate::group::{
     GroupState, LONG_CALL_LIMIT, Member, MemberKind, PartitionView, Worker, WorkerEnd,
 };
 use crate::time::Timestamp;
-use crate::wait::{CancellationToken, Sleep};
+use crate::wait::{CancellationToken, Registration, Sleep};
 
 /// What a scan that has acquired nothing has found in the worker's partitions.
 pub(super) struct EmptyScan {
@@ -56,6 +64,9 @@ pub(super) struct EmptyScan {
 /// Whether a worker has ended.
 enum State {
     Running,
+    /// The consumer [watches](self#being-woken-by-a-halt) for halts, with an entry for each partition that
+    /// it could be assigned.
+    Watching(Box<[Registration]>),
     /// Only the consumer's own receipts remain. It ends at `deadline` if that many are still unsettled.
     AwaitingReceipts {
         unsettled: u64,
@@ -148,22 +159,24 @@ impl Ending {
             _ if is_over => self.end(stop, readers),
             (_, Some(deadline)) => NoRecords::Empty(Sleep::until(scan.until.min(deadline))),
             (_, None) => {
-                self.forget_end();
+                if !matches!(self.state, State::Watching(_)) {
+                    self.forget_end();
+                }
                 NoRecords::Empty(Sleep::until(scan.until))
             }
         }
     }
 
-    /// Returns `true` if an upstream group may have ended the consumer since its last scan. Such an
-    /// event wakes only the entries that were armed before it, so a worker asks this before it sleeps.
+    /// Arranges for a halt to wake a worker whose readers have just registered. Returns `true` if it
+    /// may have ended since its last scan, because an event wakes only the entries that precede it.
     #[inline]
-    pub(super) fn may_have_changed(&self, has_calls: bool, readers: &[PartitionReader]) -> bool {
-        if self.has_halts_ahead() && self.stopping_failure(readers).is_some() {
+    pub(super) fn begin_wait(&mut self, has_calls: bool, readers: &[PartitionReader]) -> bool {
+        if self.can_reach_halt && self.must_watch(readers) && self.watch_for_halts(readers) {
             return true;
         }
 
         self.when == WorkerEnd::WhenFinished
-            && matches!(self.state, State::Running)
+            && matches!(self.state, State::Running | State::Watching(_))
             && self.has_only_receipts(has_calls, readers)
     }
 
@@ -255,6 +268,46 @@ impl Ending {
         self.can_reach_halt && self.readable().all(PartitionView::has_halt_ahead)
     }
 
+    /// Returns `true` if no record of the consumer's own partitions may wake it for a halt.
+    #[inline]
+    fn must_watch(&self, readers: &[PartitionReader]) -> bool {
+        let mut own = readers.iter().map(PartitionReader::view);
+
+        !readers.is_empty() && (own.all(PartitionView::has_halt_ahead) || self.group().is_paused())
+    }
+
+    /// Arms the entries that halts need. Returns `true` if they have already stopped the consumer.
+    #[cold]
+    fn watch_for_halts(&mut self, readers: &[PartitionReader]) -> bool {
+        let Presence { group, worker, .. } = &*self.presence;
+        let readable = || group.views().filter(|v| worker.member.may_read(v.index));
+
+        match &mut self.state {
+            State::Running => {
+                let register = |view: PartitionView<'_>| {
+                    let waker = worker.waker_for(view.index);
+                    let mut entry = view.log().commit_waiters().register(waker);
+
+                    let _ = entry.arm_and_fence();
+                    entry
+                };
+                self.state = State::Watching(readable().map(register).collect());
+            }
+            State::Watching(entries) => {
+                // A halt also wakes the entries that are not armed, so healthy commits need not.
+                for (view, entry) in readable().zip(entries) {
+                    if view.has_halted_record_ahead() {
+                        let _ = entry.arm_and_fence();
+                    }
+                }
+            }
+            // A consumer that waits for its receipts ends by the clock.
+            State::AwaitingReceipts { .. } | State::Ended(_) | State::Reported(_) => {}
+        }
+
+        self.stopping_failure(readers).is_some()
+    }
+
     /// If failures have stopped every partition that a consumer could be assigned, returns that of its
     /// first one.
     #[cold]
@@ -342,7 +395,7 @@ impl Ending {
     pub(super) fn reason(&self) -> Option<&RecvError> {
         match &self.state {
             State::Ended(reason) | State::Reported(reason) => Some(reason),
-            State::Running | State::AwaitingReceipts { .. } => None,
+            State::Running | State::Watching(_) | State::AwaitingReceipts { .. } => None,
         }
     }
 

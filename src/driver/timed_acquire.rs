@@ -178,7 +178,7 @@ impl PartitionReader {
         match linger.deadline(first..end, full_end, now) {
             Some(due) if now < next.retry_due => Err(self.wait_for(WakeOn {
                 at: due.min(next.retry_due),
-                upstream_stop: true,
+                upstream_halt: true,
                 ..WakeOn::record(full_end - 1)
             })),
             _ => Ok(()),
@@ -189,12 +189,7 @@ impl PartitionReader {
     /// topic and the group can hold, because those could not arrive.
     fn full_end(&self, next: &NextBatch, wanted: u64) -> u64 {
         let first = next.offsets.start;
-        let window = &self.group.settings.window;
-
-        let own_capacity = window.blocking_capacity().or(window.dropping_capacity());
-        let len = wanted
-            .min(self.prefetch())
-            .min(own_capacity.unwrap_or(u64::MAX));
+        let len = wanted.min(self.prefetch()).min(self.group.max_backlog());
 
         // The records that are still in flight use up part of the ring. The buffer of a remote
         // partition also has a limit in bytes.

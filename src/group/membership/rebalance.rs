@@ -135,8 +135,8 @@ fn refuse(needed: &Move) -> Error {
     let reason = format!(
         "the new member would take partition {} of stage `{}` from member `{}`, which has received \
          records from it and may have built a state from those. Give each member its partitions with \
-         `MemberConfig::partitions`, or add all members before the first publish. If the members keep \
-         no state between records, call `GroupConfig::stateless`",
+         `MemberConfig::partitions`, or pause the group until all members have joined. If the members \
+         keep no state between records, call `GroupConfig::stateless`",
         needed.partition, owner.group, owner.name,
     );
     Error::invalid("member", reason)

@@ -107,7 +107,7 @@ impl Model {
         self.is_halted(group, partition) || self.waits_for_halted_upstream(group, partition)
     }
 
-    pub(in super::super) fn can_halt_upstream(&self, group: usize) -> bool {
+    fn can_halt_upstream(&self, group: usize) -> bool {
         (0..group).any(|up| self.groups[up].spec.halts && self.runs_after(group, up))
     }
 

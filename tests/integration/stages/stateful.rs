@@ -104,6 +104,24 @@ fn member_can_join_for_partitions_that_are_unused() -> TestResult {
 }
 
 #[test]
+fn pause_lets_all_members_join_before_a_backlog_is_read() -> TestResult {
+    let stage = Stage::new(2, GroupConfig::stage())?;
+    stage.topic.publish_to(1, 0)?;
+
+    stage.group.pause();
+    for name in ["a", "b"] {
+        stage.group.subscribe(name, |_| Ok(()))?;
+        stage.simulator.run_until_idle();
+    }
+    stage.group.resume();
+    stage.simulator.run_until_idle();
+
+    assert_eq!(assignment(&stage.group), "a[0] b[1]");
+    assert_eq!(stage.group.lag()?, 0);
+    Ok(())
+}
+
+#[test]
 fn standby_takes_over_and_a_new_one_can_join() -> TestResult {
     let stage = Stage::new(1, GroupConfig::stage())?;
     let mut first = stage.group.consumer("a")?;

@@ -143,6 +143,24 @@ fn batch_is_full_at_each_limit_of_its_group() {
 }
 
 #[test]
+fn batch_is_full_at_the_limit_of_a_later_stage() {
+    each_kind_and_backend(|timed| {
+        let topic = timed.topic(100);
+        let batches = timed.join(&topic.group("first", plain())?, lingering(), 50);
+
+        topic.group("second", plain().after(["first"]).order_only())?;
+        let blocking = plain().overflow(Overflow::Block(3));
+        topic.group("third", blocking.after(["second"]).order_only())?;
+
+        timed.publish(&topic, 0..2);
+        assert_eq!(batches.take(), NONE);
+        timed.publish(&topic, [2]);
+        assert_eq!(batches.take(), [[0, 1, 2]]);
+        Ok(())
+    });
+}
+
+#[test]
 fn receipts_leave_less_room_to_wait_for() -> TestResult {
     for (capacity, max_in_flight) in [(6, 100), (100, 6)] {
         let simulator = Simulator::new(1);

@@ -237,7 +237,7 @@ fn due_tick_does_not_hide_an_end() -> TestResult {
 }
 
 #[test]
-fn tick_that_is_dropped_released_or_detached_changes_nothing() -> TestResult {
+fn tick_that_is_dropped_released_detached_or_postponed_changes_nothing() -> TestResult {
     let mut stage = Stage::plain()?;
     stage.topic.publish(1)?;
     let receipt = stage.consumer.try_recv(1)?.detach();
@@ -246,6 +246,7 @@ fn tick_that_is_dropped_released_or_detached_changes_nothing() -> TestResult {
         |tick: Batch<'_, u64>| drop(tick),
         |tick: Batch<'_, u64>| tick.release().unwrap(),
         |tick: Batch<'_, u64>| drop(tick.detach()),
+        |tick: Batch<'_, u64>| tick.nack(Failure::postpone(millis(1))).unwrap(),
     ] {
         stage.clock.advance(millis(5));
 
@@ -292,7 +293,10 @@ fn failed_tick_halts_the_stage_and_the_later_ones() {
                 panic!("the later stage has not ended at the halt");
             };
             assert_eq!((&*halt.group, halt.position), ("first", at(0, 1)));
-            assert_eq!(halt.error, "no heartbeat");
+            assert!(
+                halt.to_string()
+                    .ends_with("at a tick before offset 1 of partition 0: \"no heartbeat\"")
+            );
             assert_eq!(group.diagnose(0)?.status, PartitionStatus::Halted);
         }
         Ok(())
