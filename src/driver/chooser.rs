@@ -17,7 +17,7 @@ pub(super) enum Chooser {
     /// Each partition in turn, so that none starves. `next` may be past the last one.
     InTurn { next: usize },
 
-    /// The levels of a topic with priorities, by their weights.
+    /// The levels of a topic with priorities, by their weights. The boxes keep the other workers small.
     ByWeight(Box<FairQueue>),
 
     /// In turn among the active partitions, for a worker that has too many to try all.

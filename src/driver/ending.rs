@@ -30,7 +30,8 @@
 //! - That does not cover the partitions of other members, or a paused stage. Once only those keep it from
 //!   ending, the consumer *watches* for halts: it has an entry in the commit waiters of each partition, and
 //!   follows steps 2 and 3 of a stage.
-//! - Members that wait together share their entries, so the one that finds a halt wakes the others.
+//! - Members that wait together share their entries, so a halt wakes only one of them. That one wakes the
+//!   others when it ends or begins to watch.
 //!
 //! # Why
 //!
@@ -129,7 +130,7 @@ impl Ending {
     pub(super) fn after_scan(&mut self, scan: EmptyScan, readers: &[PartitionReader]) -> NoRecords {
         let is_running = self.when == WorkerEnd::NotYet && matches!(self.state, State::Running);
 
-        if is_running && scan.failure.is_none() && !self.has_halts_ahead() {
+        if is_running && scan.failure.is_none() && !self.may_be_stopped_by_halts() {
             return NoRecords::Empty(Sleep::until(scan.until));
         }
         self.wait_or_end(scan, readers)
@@ -159,7 +160,8 @@ impl Ending {
             _ if is_over => self.end(stop, readers),
             (_, Some(deadline)) => NoRecords::Empty(Sleep::until(scan.until.min(deadline))),
             (_, None) => {
-                if !matches!(self.state, State::Watching(_)) {
+                let is_watching = matches!(self.state, State::Watching(_));
+                if !is_watching || !self.must_watch(readers) {
                     self.forget_end();
                 }
                 NoRecords::Empty(Sleep::until(scan.until))
@@ -264,7 +266,7 @@ impl Ending {
 
     /// Returns `false` unless a halt could end the consumer. This neither locks nor allocates.
     #[inline]
-    fn has_halts_ahead(&self) -> bool {
+    fn may_be_stopped_by_halts(&self) -> bool {
         self.can_reach_halt && self.readable().all(PartitionView::has_halt_ahead)
     }
 
@@ -292,6 +294,7 @@ impl Ending {
                     entry
                 };
                 self.state = State::Watching(readable().map(register).collect());
+                group.membership.wake_workers_except(worker);
             }
             State::Watching(entries) => {
                 // A halt also wakes the entries that are not armed, so healthy commits need not.

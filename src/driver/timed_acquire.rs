@@ -36,7 +36,7 @@ impl PartitionReader {
         };
 
         let now = self.group.runtime().clock.now();
-        if now >= ticks.due && !self.may_tick() {
+        if now >= ticks.due && !self.may_tick(ticks) {
             ticks.advance(now);
         }
         let is_due = now >= ticks.due;
@@ -60,7 +60,7 @@ impl PartitionReader {
 
 /// Ticks.
 impl PartitionReader {
-    fn may_tick(&self) -> bool {
+    fn may_tick(&self, ticks: &Ticks) -> bool {
         let view = self.view();
         let is_stopped = self.group.runtime().shutdown.is_closing()
             || self.group.is_paused()
@@ -70,7 +70,19 @@ impl PartitionReader {
 
         // Only a sealed partition can be finished, and asking an open one would take its lock.
         let is_finished = self.log.ring().is_sealed() && view.is_finished();
-        !is_stopped && !is_finished
+
+        // One tick follows the last records. More of them could keep the consumer from finding its end.
+        let has_had_last_tick = ticks.was_last && self.has_had_last_record();
+
+        !is_stopped && !is_finished && !has_had_last_tick
+    }
+
+    /// Returns `true` if all records before the end of the topic or an upstream halt have been delivered.
+    fn has_had_last_record(&self) -> bool {
+        let view = self.view();
+
+        (self.log.ring().is_sealed() && view.has_delivered_all())
+            || (view.has_halt_ahead() && view.error_after_deliveries().is_some())
     }
 
     /// Makes the tick that is due the current batch, unless the caller only checks for one.

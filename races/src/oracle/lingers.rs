@@ -62,10 +62,16 @@ fn may_be_full(
 
     let max_in_flight = group.settings.max_in_flight.unwrap_or(usize::MAX);
     let room = max_in_flight.min(group.topic.capacity).saturating_sub(used);
-    let queue = match group.settings.overflow {
-        Some(Overflow::Block(limit)) => limit,
-        _ => usize::MAX,
-    };
+
+    // A later stage that makes publishers wait also limits the backlog of this group.
+    let limiting = groups.iter().filter(|other| {
+        other.index == group.index || group.topic.runs_after(other.index, group.index)
+    });
+    let limits = limiting.filter_map(|other| match other.settings.overflow {
+        Some(Overflow::Block(limit)) => Some(limit),
+        _ => None,
+    });
+    let queue = limits.min().unwrap_or(usize::MAX);
 
     let len = linger.batch.min(room).min(queue).max(1);
     let last = Position {

@@ -58,7 +58,9 @@ impl Run {
 
         let mut consumer = self.group.consumer("m").unwrap();
         while let Ok(batch) = consumer.try_recv(100) {
-            batch.nack(Failure::reject("no")).unwrap();
+            for offset in batch.offsets() {
+                batch.settle(offset, Err(Failure::reject("no"))).unwrap();
+            }
         }
         self.topic.flush().unwrap();
     }
@@ -379,10 +381,11 @@ fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult 
     let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
     let group = topic.find_group("g")?;
     store(&topic, 0..2);
-    group
-        .consumer("m")?
-        .try_recv(2)?
-        .nack(Failure::reject("no"))?;
+    let mut consumer = group.consumer("m")?;
+    for _ in 0..2 {
+        consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+    }
+    drop(consumer);
     wildcard.stop()?;
 
     assert!(

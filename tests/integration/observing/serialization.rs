@@ -69,7 +69,7 @@ fn diagnosis_and_position_round_trip() -> TestResult {
         "offset": 0, "lag": 1, "status": "retry_scheduled", "member": "m", "failed_attempts": 1,
         "retry_at": simulator.now().as_nanos() + 2_000_000_000,
         "storage_error": null, "was_deferred": false, "is_postponed": false,
-        "limit": null, "waiting": 0,
+        "limit": null, "waiting": 0, "waits_for_receipts": false,
         "delayed_keys": 0, "retry_blocking": "partition_order",
         "next_retries": [{
             "position": { "partition": 0, "offset": 0 }, "key": "1", "failed_attempts": 1,

@@ -317,7 +317,10 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
             let mut consumer = group.consumer("m")?;
             let batch = consumer.try_recv(9)?;
             batch.iter().for_each(check);
-            batch.nack(Failure::reject("malformed"))?;
+            for offset in batch.offsets() {
+                batch.settle(offset, Err(Failure::reject("malformed")))?;
+            }
+            drop(batch);
 
             _ = group.redrive(dead_letter_ids(&group))?;
             for _ in 0..4 {

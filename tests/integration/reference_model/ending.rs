@@ -84,19 +84,21 @@ impl Model {
     /// it has some of them. In a group that retries it would wait for longer than a scenario lasts.
     fn waits_only_for_receipts(&self, index: usize, member: usize) -> bool {
         let group = &self.groups[index];
-        let has_delivered_all = |&partition: &usize| {
-            let progress = &group.partitions[partition];
-            let has_no_more = progress.queue.is_empty()
-                || self.is_at_upstream_halt(index, partition, progress.next_new());
-
-            (has_no_more && !progress.has_redelivery())
-                || self.is_partition_finished(index, partition)
-        };
+        let has_delivered_all = |&partition: &usize| self.has_delivered_all(index, partition);
 
         self.finished
             && group.spec.halts
             && self.has_records_in_flight(index, member)
             && group.partitions_of(member).iter().all(has_delivered_all)
+    }
+
+    /// Returns whether a group of a topic that has ended will get no more records of a partition.
+    pub(super) fn has_delivered_all(&self, group: usize, partition: usize) -> bool {
+        let progress = &self.groups[group].partitions[partition];
+        let has_no_more = progress.queue.is_empty()
+            || self.is_at_upstream_halt(group, partition, progress.next_new());
+
+        (has_no_more && !progress.has_redelivery()) || self.is_partition_finished(group, partition)
     }
 
     pub(super) fn has_records_in_flight(&self, group: usize, member: usize) -> bool {

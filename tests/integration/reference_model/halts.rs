@@ -140,7 +140,7 @@ impl Model {
     }
 
     /// Returns whether a stage has delivered every record before an upstream halt.
-    fn has_delivered_up_to_halt(&self, group: usize, partition: usize) -> bool {
+    pub(super) fn has_delivered_up_to_halt(&self, group: usize, partition: usize) -> bool {
         let progress = &self.groups[group].partitions[partition];
 
         !progress.has_redelivery()

@@ -3,7 +3,7 @@
 //! A timer changes only when its member asks for a batch. The harness repeats the receives of an idle
 //! push or async member after each millisecond, so the model knows the time of each batch exactly.
 
-use super::super::scenario::{Driver, Fault, GroupSpec, MemberSpec, TopicSpec};
+use super::super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
 use super::{BatchSize, Delivery, Event, Model};
 
 /// What a member remembers about one of its partitions.
@@ -100,7 +100,8 @@ impl Model {
             return false;
         }
 
-        let Some(reason) = self.reason_to_skip_tick(group, partition) else {
+        let was_tick_last = self.timer(group, member, partition).was_tick_last;
+        let Some(reason) = self.reason_to_skip_tick(group, partition, was_tick_last) else {
             return true;
         };
         self.note(reason);
@@ -108,18 +109,32 @@ impl Model {
         false
     }
 
-    fn reason_to_skip_tick(&self, group: usize, partition: usize) -> Option<Event> {
+    fn reason_to_skip_tick(
+        &self,
+        group: usize,
+        partition: usize,
+        was_tick_last: bool,
+    ) -> Option<Event> {
         if self.closed || self.groups[group].deleted {
             Some(Event::TickSkippedAfterClose)
         } else if self.groups[group].paused {
             Some(Event::TickSkippedInPause)
         } else if self.is_stopped_by_halt(group, partition) {
             Some(Event::TickSkippedAtHalt)
-        } else if self.is_partition_finished(group, partition) {
+        } else if self.is_partition_finished(group, partition)
+            || (was_tick_last && self.has_had_last_record(group, partition))
+        {
             Some(Event::TickSkippedAfterEnd)
         } else {
             None
         }
+    }
+
+    fn has_had_last_record(&self, group: usize, partition: usize) -> bool {
+        let is_at_halt = self.has_halt_ahead(group, partition)
+            && self.has_delivered_up_to_halt(group, partition);
+
+        is_at_halt || (self.finished && self.has_delivered_all(group, partition))
     }
 
     /// Moves on to the next tick, at a fixed rate unless the member has missed that one too.
@@ -158,7 +173,8 @@ impl Model {
         self.deliveries.len() - 1
     }
 
-    /// Halts the partition of a tick before its next record, unless an earlier tick has.
+    /// Halts the partition of a tick before its next record, unless an earlier tick has. Postponing a
+    /// tick does nothing.
     pub(super) fn fail_tick(&mut self, tick: usize, fault: Fault) {
         let Delivery {
             group,
@@ -166,7 +182,7 @@ impl Model {
             partition,
             ..
         } = self.deliveries[tick];
-        if self.groups[group].deleted {
+        if self.groups[group].deleted || matches!(fault, Fault::Postpone(_)) {
             return;
         }
 
@@ -286,7 +302,14 @@ impl Model {
         let room = self.room(group, partition);
 
         let spec = self.groups[group].spec;
-        let queue = spec.policy.map_or(usize::MAX, |_| spec.capacity);
+        let own_queue = spec.policy.map_or(usize::MAX, |_| spec.capacity);
+
+        // A later stage that makes publishers wait also limits the backlog of this group.
+        let later = (0..self.groups.len()).filter(|&other| self.runs_after(other, group));
+        let queue = later
+            .map(|other| self.groups[other].spec)
+            .filter(|spec| spec.policy == Some(Policy::Block))
+            .fold(own_queue, |queue, spec| queue.min(spec.capacity));
 
         let progress = &self.groups[group].partitions[partition];
         let first = progress.next_new();

@@ -8,7 +8,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, StreamExt};
+use futures::executor::LocalPool;
+use futures::task::LocalSpawnExt;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::time::Timestamp;
@@ -18,7 +20,7 @@ use ringlog::{
 use tokio::time::{Instant, timeout};
 
 use crate::support::local_backends::BACKENDS;
-use crate::support::{TestResult, at, millis, secs};
+use crate::support::{TestResult, at, consume, millis, secs};
 use table::{Backend, check_every_ending};
 
 #[test]
@@ -270,4 +272,83 @@ mod last_chunk {
         assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
         Ok(())
     }
+}
+
+#[test]
+fn deliveries_that_are_dropped_after_the_error_of_their_stream_are_released() -> TestResult {
+    let simulator = Simulator::new(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let parser = topic.group("parser", GroupConfig::stage())?;
+    let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+    let writer = topic.group("writer", config.after(["parser"]))?;
+
+    let mut parsing = parser.consumer("m")?;
+    topic.publish_batch(&mut vec![0_u64, 1, 2])?;
+    parsing.try_recv(2)?.ack()?;
+    parsing.try_recv(1)?.nack("bad row")?;
+
+    let deliveries = writer.consumer("m")?.into_stream();
+    let jobs = deliveries.try_for_each_concurrent(8, async |delivery| {
+        std::future::pending::<()>().await;
+        Ok(delivery.ack()?)
+    });
+    assert_matches!(jobs.now_or_never(), Some(Err(Error::Halted(halt))) if halt.group == "parser");
+
+    assert_eq!(writer.stats().halts, []);
+    assert_eq!(consume(&mut writer.consumer("next")?), [0, 1]);
+    Ok(())
+}
+
+/// Members of a group in shared order wait together, and an event wakes only one of them.
+#[test]
+fn member_with_a_receipt_is_woken_for_its_end_among_idle_members() -> TestResult {
+    for (holder, has_halt) in (0..4).flat_map(|holder| [(holder, true), (holder, false)]) {
+        let simulator = Simulator::new(1);
+        let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+        let mut parser = topic.group("parser", GroupConfig::stage())?.consumer("m")?;
+        let config = GroupConfig::stage().order(DeliveryOrder::Shared);
+        let writer = topic.group("writer", config.after(["parser"]))?;
+
+        let members = (0..4).map(|index| writer.consumer(format!("m{index}")));
+        let mut members = members.collect::<Result<Vec<_>, _>>()?;
+
+        topic.publish_batch(&mut vec![0_u64, 1])?;
+        parser.try_recv(1)?.ack()?;
+        let receipt = members[holder].try_recv(1)?.detach();
+        if !has_halt {
+            topic.finish();
+        }
+
+        // This executor polls a task only when it has been woken.
+        let mut pool = LocalPool::new();
+        let mut ends = Vec::new();
+        for mut member in members {
+            let end = pool.spawner().spawn_local_with_handle(async move {
+                loop {
+                    match member.recv_async(1).await {
+                        Ok(batch) => batch.ack().unwrap(),
+                        Err(end) => break end,
+                    }
+                }
+            });
+            ends.push(end.unwrap());
+        }
+        pool.run_until_stalled();
+
+        let last = parser.try_recv(1)?;
+        if has_halt {
+            last.nack("bad row")?;
+        } else {
+            last.ack()?;
+        }
+        pool.run_until_stalled();
+
+        match ends.remove(holder).now_or_never() {
+            Some(RecvError::Halted(_)) if has_halt => {}
+            Some(RecvError::Closed) if !has_halt => {}
+            end => panic!("member {holder} has got {end:?}, with has_halt = {has_halt}"),
+        }
+        receipt.ack()?;
+    }
+    Ok(())
 }

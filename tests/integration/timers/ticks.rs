@@ -371,3 +371,15 @@ fn tick_whose_publish_is_refused_by_the_close_does_not_halt() -> TestResult {
     assert_eq!(stage.after(0), Err(RecvError::Closed));
     Ok(())
 }
+
+#[test]
+fn ticks_that_are_always_due_do_not_hide_the_end_from_a_consumer_with_a_receipt() -> TestResult {
+    let mut stage = Stage::plain()?;
+    stage.topic.publish(7)?;
+    let receipt = stage.consumer.try_recv(1)?.detach();
+    stage.topic.finish();
+
+    assert_eq!(stage.after(6), Ok(0));
+    assert_eq!(stage.after(6), Err(RecvError::Closed));
+    Ok(receipt.ack()?)
+}
