@@ -65,7 +65,8 @@ impl PartitionReader {
         let is_stopped = self.group.runtime().shutdown.is_closing()
             || self.group.is_paused()
             || self.group.deleted.is_cancelled()
-            || view.may_be_at_halt()
+            || view.is_halted()
+            || (view.may_be_at_halt() && view.halted_upstream().is_some())
             || view.storage_error().is_some();
 
         // Only a sealed partition can be finished, and asking an open one would take its lock.

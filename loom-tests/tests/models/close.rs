@@ -154,7 +154,10 @@ fn receive_of_a_paused_group_against_the_end_of_a_close() {
         group.pause();
         fixture.publish(0);
 
-        let receive = || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        let receive = || {
+            let end = consumer.recv(1).unwrap_err();
+            std::assert_matches!(end, RecvError::Incomplete { unacked: 1, .. });
+        };
         let close = || drop(fixture.broker.close_timeout(Duration::ZERO));
         race(receive, close);
 

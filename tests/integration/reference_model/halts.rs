@@ -111,6 +111,13 @@ impl Model {
         (0..group).any(|up| self.groups[up].spec.halts && self.runs_after(group, up))
     }
 
+    pub(in super::super) fn can_halt_upstream_by_time(&self, group: usize) -> bool {
+        (0..group).any(|up| {
+            let spec = self.groups[up].spec;
+            spec.halts && spec.lease.is_some() && self.runs_after(group, up)
+        })
+    }
+
     /// Returns whether a partition could move between members while it is at a halt. In a deleted group,
     /// the model does not know which of them is then told of that halt.
     pub(in super::super) fn may_pass_on_halt(&self) -> bool {
@@ -170,6 +177,15 @@ impl Model {
         let mut upstream = group.spec.upstream();
 
         is_halted || upstream.any(|up| self.has_halt_ahead(up, partition))
+    }
+
+    /// Returns whether a consumer of a group without upstream groups may wait for a halt that its own
+    /// partitions would not tell it of.
+    pub(in super::super) fn may_watch_for_halts(&self, index: usize) -> bool {
+        let group = &self.groups[index];
+        let has_halt = (0..self.spec.partitions).any(|p| self.has_halt_ahead(index, p));
+
+        group.spec.halts && (group.paused || has_halt)
     }
 
     /// Returns whether a consumer has a partition, and halts have stopped all that it could be given.
