@@ -186,9 +186,11 @@ impl Model {
             return;
         }
 
-        self.groups[group].partitions[partition]
-            .failed_tick
-            .get_or_insert(fault);
+        let progress = &mut self.groups[group].partitions[partition];
+        if progress.failed_tick.is_none() {
+            progress.failed_tick = Some(fault);
+            progress.failed_tick_offset = progress.next_new();
+        }
 
         let mut members = self.groups[group].members.iter();
         if let Some(member) = members.find(|other| other.id == member) {
@@ -200,7 +202,8 @@ impl Model {
     pub(super) fn repair_tick(&mut self, group: usize, partition: usize, offset: u64) -> bool {
         let progress = &mut self.groups[group].partitions[partition];
 
-        let is_repaired = offset == progress.next_new() && progress.failed_tick.take().is_some();
+        let offsets = progress.failed_tick_offset..=progress.next_new();
+        let is_repaired = offsets.contains(&offset) && progress.failed_tick.take().is_some();
         if is_repaired {
             self.note(Event::TickRepairedByRetry);
         }
