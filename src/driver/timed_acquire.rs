@@ -16,6 +16,7 @@
 use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
 use super::timer::{Linger, Ticks, Timer};
+use crate::delivery::source::UpstreamState;
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::NextBatch;
 use crate::time::Timestamp;
@@ -139,6 +140,7 @@ impl PartitionReader {
         // A check for records would make a stage leave the fast path.
         if self.member.permit().is_some()
             && let Some(first) = self.cursor.next_fast_offset()
+            && let UpstreamState::Processed(_) = self.view().upstream().state(first)
         {
             return Ok(Some(NextBatch {
                 offsets: first..u64::MAX,

@@ -6,6 +6,8 @@ use std::time::Duration;
 use ringlog::{Consumer, PublishErrorKind, RecvError};
 
 use crate::fixture::{Fixture, Payload, Producers, capacity, consume, consume_all};
+use crate::futures::AsyncTask;
+use crate::futures::Completion::{Ready, Woken};
 use crate::harness::{check, race, race3};
 
 /// Receives until the consumer is closed, and returns the ids.
@@ -155,21 +157,26 @@ fn for_each_against_last_publish_and_drop_of_the_producer() {
     });
 }
 
-/// The consumer is closed by whichever comes last, the end or the ack of its receipt.
+/// The consumer is closed by whichever comes last, the end or the ack of its receipt. Its wait for that
+/// receipt has a deadline, so it is a task, for which the clock stands still.
 #[test]
 fn sleep_against_finish_and_last_ack() {
-    check(1, [false, true], || {
+    check(1, [Ready, Woken], || {
         let fixture = Fixture::new(capacity(1));
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let receipt = consumer.try_recv(1).unwrap().detach();
 
+        let mut task = AsyncTask::new(async { consumer.recv_async(1).await.unwrap_err() });
         race3(
-            || assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed),
+            || task.run(),
             || receipt.ack().unwrap(),
             || fixture.topic.finish(),
         );
-        fixture.sleeps() > 0
+
+        let (completion, end) = task.finish(&fixture);
+        assert_eq!(end, RecvError::Closed);
+        completion
     });
 }
 
