@@ -117,10 +117,21 @@ impl PartitionReader {
         max: u64,
         scan_budget: u64,
     ) -> Result<(), NoRecords> {
-        if let Some(linger) = linger.filter(|_| self.may_linger())
+        let Some(linger) = linger else {
+            return self.acquire_now(max, scan_budget);
+        };
+
+        if self.may_linger()
             && let Some(next) = self.next_batch(scan_budget)?
         {
             self.wait_until_full(linger, next, max)?;
+        }
+
+        // A batch ends with its decoded copies, and those that were made before the wait are too few.
+        if linger.take_has_waited()
+            && let Some(stored) = self.view().source().on_disk()
+        {
+            stored.drop_copies();
         }
 
         self.acquire_now(max, scan_budget)

@@ -223,6 +223,13 @@ impl StoredRecords {
         drop(state);
         drop(old);
     }
+
+    /// Makes the next fetch read again, and so include the records that have arrived since.
+    pub(crate) fn drop_copies(&self) {
+        let old = mem::take(&mut self.state.lock().recent);
+
+        drop(old);
+    }
 }
 
 /// Gives `reader` the records of `read`, if it has any.

@@ -3,6 +3,7 @@
 //! A wait belongs to a range of offsets, and not to a batch. A filtered record, or the end of a chunk
 //! on disk, can split that range into many batches, and those must not wait one after another.
 
+use std::mem;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ pub(in crate::driver) struct Linger {
     found_end: u64,
     /// When the current wait ends.
     due: Timestamp,
+    /// Whether records have had to wait since the last [`take_has_waited`](Self::take_has_waited).
+    has_waited: bool,
 }
 
 impl Linger {
@@ -29,6 +32,7 @@ impl Linger {
             ready_end: 0,
             found_end: 0,
             due: Timestamp::MAX,
+            has_waited: false,
         }
     }
 
@@ -62,8 +66,13 @@ impl Linger {
         } else if now >= self.due {
             self.ready_end = available.end;
         } else {
+            self.has_waited = true;
             return Some(self.due);
         }
         None
+    }
+
+    pub(in crate::driver) fn take_has_waited(&mut self) -> bool {
+        mem::take(&mut self.has_waited)
     }
 }
