@@ -184,7 +184,7 @@ impl Model {
     }
 
     /// Returns the admitted records that are behind another admitted record of their key.
-    pub(super) fn behind_their_keys(&self, group: usize, partition: usize) -> Vec<u64> {
+    fn behind_their_keys(&self, group: usize, partition: usize) -> Vec<u64> {
         let mut keys = BTreeSet::new();
         let admitted = self.groups[group].partitions[partition].window.keys();
         let is_behind = |&offset: &u64| {

@@ -236,13 +236,10 @@ impl Model {
         false
     }
 
-    fn reason_not_to_linger(&mut self, group: usize, partition: usize) -> Option<LingerEnd> {
-        let behind = self.behind_their_keys(group, partition);
+    fn reason_not_to_linger(&self, group: usize, partition: usize) -> Option<LingerEnd> {
         let progress = &self.groups[group].partitions[partition];
-        let has_retry = progress.entries().any(|(offset, entry)| {
-            let is_due = entry.is_due(self.now) && !behind.contains(&offset);
-
-            entry.is_waiting() && (is_due || !entry.is_in_retry_queue)
+        let has_retry = progress.entries().any(|(_, entry)| {
+            entry.is_waiting() && (entry.is_due(self.now) || !entry.is_in_retry_queue)
         });
 
         if self.closed {
