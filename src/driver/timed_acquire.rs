@@ -16,7 +16,7 @@
 use super::no_records::NoRecords;
 use super::partition_reader::PartitionReader;
 use super::timer::{Linger, Ticks, Timer};
-use crate::delivery::source::UpstreamState;
+use crate::delivery::source::{Source, UpstreamState};
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::NextBatch;
 use crate::time::Timestamp;
@@ -129,7 +129,7 @@ impl PartitionReader {
 
         // A batch ends with its decoded copies, and those that were made before the wait are too few.
         if linger.take_has_waited()
-            && let Some(stored) = self.view().source().on_disk()
+            && let Source::Storage(stored) = self.view().source()
         {
             stored.drop_copies();
         }
