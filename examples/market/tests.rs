@@ -199,7 +199,8 @@ fn failed_heartbeat_halts_the_pipeline_before_the_next_order() -> Result<()> {
         send(&mut feed, order(Buy, 10, 100))
     });
 
-    let expected = r#"orders/journal has halted at offset 0 of partition 0: "the disk is full""#;
+    let expected =
+        r#"orders/journal has halted at a tick before offset 0 of partition 0: "the disk is full""#;
     assert_eq!(result.err().unwrap().to_string(), expected);
     assert_eq!(matched.count(), 0);
     Ok(())
