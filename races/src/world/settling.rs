@@ -82,7 +82,7 @@ impl InFlight {
     /// Records the outcome of a tick, if this is one.
     pub(super) fn record_end_of_tick(&self, outcome: Outcome, span: Span) {
         if let Some(tick) = self.tick
-            && !matches!(outcome, Outcome::Ack | Outcome::Release)
+            && !matches!(outcome, Outcome::Ack | Outcome::Release | Outcome::Postpone)
         {
             history::write(|history| history.ticks[tick].failure = Some(span));
         }
