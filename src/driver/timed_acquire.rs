@@ -159,6 +159,18 @@ impl PartitionReader {
             }));
         }
 
+        self.check_for_records(scan_budget)?;
+        let next = self.cursor.inspect(|progress| progress.window.next_batch());
+
+        // Another member may have taken the record since the check, which then says what to wait for.
+        let is_empty = |next: &NextBatch| self.available_end() <= next.offsets.start;
+        if next.as_ref().is_some_and(is_empty) {
+            self.check_for_records(scan_budget)?;
+        }
+        Ok(next)
+    }
+
+    fn check_for_records(&mut self, scan_budget: u64) -> Result<(), NoRecords> {
         match self.acquire_now(0, scan_budget) {
             Ok(()) | Err(NoRecords::Ready) => {}
             Err(reason) => return Err(reason),
@@ -168,14 +180,7 @@ impl PartitionReader {
         if let Some(keys) = &mut self.keys {
             keys.clear();
         }
-
-        let next = self.cursor.inspect(|progress| progress.window.next_batch());
-
-        // Another member may have taken the record since the check.
-        match next {
-            Some(next) if self.available_end() <= next.offsets.start => Err(NoRecords::Unfinished),
-            next => Ok(next),
-        }
+        Ok(())
     }
 
     /// Fails while the `next` batch must wait for more records.
