@@ -67,7 +67,9 @@ async fn the_token_field_accepts_the_printed_link() {
     let browser = Browser::open(&site.url).await;
     let link = format!("{}#token={}", site.url, OPERATOR.replace('+', "%2B"));
 
-    browser.wait_for("[name=token]:focus", "").await;
+    browser
+        .wait_for_script("document.activeElement.name === 'token'")
+        .await;
     browser.press(&(link + &Key::Enter)).await;
     browser.wait_for("h1", "Overview").await;
 }

@@ -193,6 +193,13 @@ impl Browser {
             client,
             _driver: driver,
         };
+
+        // A new window need not be the active one, and `:focus` matches nothing in any other.
+        let focused = json!({ "enabled": true });
+        browser
+            .devtools("Emulation.setFocusEmulationEnabled", focused)
+            .await;
+
         browser.go_to(url).await;
         browser
     }

@@ -61,7 +61,9 @@ async fn the_keyboard_alone_signs_in_and_deletes_a_dead_letter() {
     let site = Site::new(&webhooks.broker).await;
     let browser = Browser::open(&site.url).await;
 
-    browser.wait_for("[name=token]:focus", "").await;
+    browser
+        .wait_for_script("document.activeElement.name === 'token'")
+        .await;
     browser.press(&(OPERATOR.to_owned() + &Key::Enter)).await;
     browser.tab_to(".graph a", "deliveries").await;
     browser.press(&Key::Enter).await;
