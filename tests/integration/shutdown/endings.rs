@@ -5,15 +5,17 @@ mod table;
 
 use std::assert_matches;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use futures::executor::LocalPool;
 use futures::task::LocalSpawnExt;
 use futures::{FutureExt, StreamExt, TryStreamExt};
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::time::Timestamp;
+use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
     Broker, Consumer, DeliveryOrder, Error, Group, GroupConfig, Receipt, RecvError, TopicConfig,
 };
@@ -48,6 +50,53 @@ fn every_way_of_consuming_ends_by_one_rule_on_disk() -> anyhow::Result<()> {
             Ok(Arc::new(broker.create_topic(name, config.durable())?))
         },
     })
+}
+
+/// A clock that stands still, and closes a broker when that broker's test thread next reads it.
+#[derive(Clone, Default)]
+struct ClosingClock {
+    time: ManualClock,
+    to_close: Arc<Mutex<Option<(ThreadId, Broker)>>>,
+}
+
+impl Clock for ClosingClock {
+    fn now(&self) -> Timestamp {
+        let is_due = |(id, _): &mut (ThreadId, Broker)| *id == thread::current().id();
+        let to_close = self.to_close.lock().unwrap().take_if(is_due);
+
+        if let Some((_, broker)) = to_close {
+            assert!(broker.close_timeout(Duration::ZERO).is_err());
+        }
+        self.time.now()
+    }
+
+    fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
+        self.time.wake_at(deadline, waker)
+    }
+
+    fn cancel_wake(&self, waker: &Waker) {
+        self.time.cancel_wake(waker);
+    }
+}
+
+#[test]
+fn receive_that_a_whole_close_overtakes_is_still_told_the_halt() -> TestResult {
+    let clock = ClosingClock::default();
+    let config = BrokerConfig::new().clock(clock.clone());
+    let broker = Broker::open_with_config(SimulatedDisk::new(1).storage(), config)?;
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new().durable())?;
+
+    // A member that ticks reads the clock in the middle of each receive.
+    let member = MemberConfig::new("m").tick(Duration::from_hours(1));
+    let mut consumer = topic.group("g", GroupConfig::stage())?.consumer(member)?;
+    topic.publish(0)?;
+    consumer.recv_timeout(1, secs(60))?.nack("bad")?;
+    assert_matches!(consumer.try_recv(1), Err(RecvError::Halted(_)));
+
+    *clock.to_close.lock().unwrap() = Some((thread::current().id(), broker));
+    assert_matches!(consumer.try_recv(1), Err(RecvError::Halted(_)));
+    assert!(clock.to_close.lock().unwrap().is_none());
+    Ok(())
 }
 
 #[test]
