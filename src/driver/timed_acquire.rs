@@ -220,14 +220,14 @@ impl PartitionReader {
     /// topic and the group can hold, because those could not arrive.
     fn full_end(&self, next: &NextBatch, wanted: u64) -> u64 {
         let first = next.offsets.start;
-        let len = wanted.min(self.prefetch()).min(self.group.max_backlog());
+        let len = wanted.min(self.prefetch()).min(self.group.max_lingering());
 
         // The records that are still in flight use up part of the ring. The buffer of a remote
         // partition also has a limit in bytes.
         let log_end = if self.log.external().is_some_and(|log| log.records.is_full()) {
             self.available_end()
         } else {
-            self.cursor.sequence().offset() + self.log.ring().capacity()
+            self.cursor.sequence().offset() + self.log.max_lingering()
         };
 
         let end = first.saturating_add(len).min(log_end);

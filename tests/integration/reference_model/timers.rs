@@ -305,7 +305,11 @@ impl Model {
         let room = self.room(group, partition);
 
         let spec = self.groups[group].spec;
-        let own_queue = spec.policy.map_or(usize::MAX, |_| spec.capacity);
+        let own_queue = match spec.policy {
+            None => usize::MAX,
+            Some(Policy::Block) => spec.capacity,
+            Some(_) => spec.capacity.div_ceil(2),
+        };
 
         // A later stage that makes publishers wait also limits the backlog of this group.
         let later = (0..self.groups.len()).filter(|&other| self.runs_after(other, group));
@@ -316,7 +320,9 @@ impl Model {
 
         let progress = &self.groups[group].partitions[partition];
         let first = progress.next_new();
-        let ring = (progress.gating_offset() + self.spec.capacity).saturating_sub(first);
+        let share = if self.spec.drop_oldest { 2 } else { 1 };
+        let ring =
+            (progress.gating_offset() + self.spec.capacity.div_ceil(share)).saturating_sub(first);
         let rest = if self.finished {
             progress.end - first
         } else {

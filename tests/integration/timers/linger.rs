@@ -127,8 +127,6 @@ fn batch_is_full_at_each_limit_of_its_group() {
         for config in [
             plain().max_in_flight(3),
             plain().overflow(Overflow::Block(3)),
-            plain().overflow(Overflow::DropOldest(3)),
-            GroupConfig::latest().overflow(Overflow::DropNewest(3)),
         ] {
             let topic = timed.topic(100);
             let batches = timed.join(&topic.group("g", config)?, lingering(), usize::MAX);
@@ -140,6 +138,40 @@ fn batch_is_full_at_each_limit_of_its_group() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn lingering_reader_that_drops_records_leaves_room_for_a_burst() -> TestResult {
+    for overflow in [
+        Some(Overflow::DropOldest(8)),
+        Some(Overflow::DropNewest(8)),
+        None,
+    ] {
+        let simulator = Simulator::new(1);
+        let (topic_config, group_config) = match overflow {
+            Some(overflow) => (TopicConfig::new(), GroupConfig::latest().overflow(overflow)),
+            None => (
+                TopicConfig::new().capacity(8).overwrite_oldest(),
+                GroupConfig::latest(),
+            ),
+        };
+        let topic = simulator.broker().create_topic("t", topic_config)?;
+        let mut consumer = topic.group("g", group_config)?.consumer(lingering())?;
+
+        // A reader without a linger would receive each burst whole.
+        let mut received = 0;
+        for _ in 0..10 {
+            topic.publish_batch(&mut vec![0_u64; 3])?;
+
+            if let Ok(batch) = consumer.try_recv(100) {
+                assert_eq!((batch.len(), batch.gap()), (6, 0), "{overflow:?}");
+                received += batch.len();
+                batch.ack()?;
+            }
+        }
+        assert_eq!(received, 30);
+    }
+    Ok(())
 }
 
 #[test]
