@@ -22,10 +22,7 @@ mod imp {
 
     use crossbeam_epoch::{Atomic, Owned};
 
-    use crate::sync::unwind;
-
-    /// A cell that drops old values late, on any thread that pins. It contains the panics of their
-    /// destructors, which could otherwise unwind through another library.
+    /// A cell that frees old values late, on any thread that pins. They should therefore have no destructor.
     pub(crate) struct EpochCell<T>(Atomic<T>);
 
     impl<T: Clone + Send + Sync + 'static> EpochCell<T> {
@@ -57,10 +54,10 @@ mod imp {
             let old = self.0.swap(new, AcqRel, &guard);
 
             // SAFETY: The swap has made this thread the owner of `old`, which is not null
-            // (invariant 1). Only threads that are pinned now can still read it, and the closure
-            // runs after they have unpinned. `T` is `Send` and `'static`, so any thread may drop it
+            // (invariant 1). Only threads that are pinned now can still read it, and the collector
+            // frees it after they have unpinned. `T` is `Send` and `'static`, so any thread may drop it
             // at any later time.
-            unsafe { guard.defer_unchecked(move || drop_value(old.into_owned())) };
+            unsafe { guard.defer_destroy(old) };
         }
     }
 
@@ -70,13 +67,8 @@ mod imp {
 
             // SAFETY: The cell owns the value (invariant 1). A reader borrows the cell for as long
             // as it uses the value, so there is none.
-            drop_value(unsafe { current.into_owned() });
+            drop(unsafe { current.into_owned() });
         }
-    }
-
-    fn drop_value<T>(value: Owned<T>) {
-        // A `Box` frees its memory even if the value's destructor panics.
-        unwind::drop_contained(value.into_box());
     }
 }
 

@@ -22,6 +22,9 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 const MIN_SLOTS: usize = 8;
 
+/// The fractional part of the golden ratio, the usual factor of multiplicative hashing.
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// The hash of a key, and its entry.
 type Slot<K, T> = OnceLock<(usize, Arc<Entry<K, T>>)>;
 
@@ -39,7 +42,11 @@ impl<K, T> Default for Index<K, T> {
 
 /// This runs user code.
 pub(super) fn hash_of(key: &(impl Hash + ?Sized)) -> usize {
-    FxBuildHasher.hash_one(key) as usize
+    // A slot depends on the low bits of the hash, which Fx leaves equal for keys that differ only in their
+    // top bits. The two halves of a wide product spread every bit over the result.
+    let product = u128::from(FxBuildHasher.hash_one(key)) * u128::from(GOLDEN_RATIO);
+
+    (product >> u64::BITS ^ product) as usize
 }
 
 impl<K, T> Index<K, T> {
@@ -107,5 +114,34 @@ impl<K, T> Index<K, T> {
             grown.insert(*hash, entry.clone());
         }
         grown
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_differ_in_any_bits_are_found_after_few_slots() {
+        for count in [100, 1000, 30_000_u64] {
+            for shift in 0..=48 {
+                let keys = (0..count).map(|key| key << shift);
+                let mut index = Index::default();
+
+                for (number, key) in keys.clone().enumerate() {
+                    if index.is_full() {
+                        index = index.grown();
+                    }
+                    index.insert(hash_of(&key), Entry::new(key, number, ()));
+                }
+
+                let visited = keys.map(|key| {
+                    let is_entry = |slot: &Slot<u64, ()>| slot.get().unwrap().1.key == key;
+                    1 + index.probe(hash_of(&key)).position(is_entry).unwrap() as u64
+                });
+                let visited: u64 = visited.sum();
+                assert!(visited < 3 * count, "{visited} for {count} << {shift}");
+            }
+        }
     }
 }
