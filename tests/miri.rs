@@ -428,6 +428,35 @@ mod threads {
         Ok(())
     }
 
+    /// The last consumer shares its announcement, and each receives records that a sweep has passed.
+    #[test]
+    fn publisher_drops_the_records_around_those_that_lossy_readers_keep() -> TestResult {
+        let broker = parking_broker();
+        let topic = broker.create_topic("t", TopicConfig::<Payload>::new().capacity(4))?;
+
+        let mut consumers = Vec::new();
+        for overflow in [Overflow::DropOldest(1); 8]
+            .into_iter()
+            .chain([Overflow::DropNewest(2)])
+        {
+            consumers.push(topic.consumer(GroupConfig::latest().overflow(overflow))?);
+        }
+
+        publish(&topic, 0..4)?;
+        thread::scope(|scope| {
+            for consumer in &mut consumers[7..] {
+                scope.spawn(|| {
+                    let batch = consumer.recv(2).unwrap();
+                    assert!(batch.iter().all(|it| u64::from(**it) == it.offset()));
+
+                    batch.detach().release().unwrap();
+                    assert!(consume(consumer).is_sorted());
+                });
+            }
+            publish(&topic, 4..14)
+        })
+    }
+
     #[test]
     fn reserved_slot_is_published_or_dropped_on_another_thread() -> TestResult {
         let broker = parking_broker();

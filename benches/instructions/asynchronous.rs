@@ -71,6 +71,64 @@ where
     })
 }
 
+/// How a task takes its records.
+#[derive(Clone, Copy)]
+pub(crate) enum Driver {
+    Stream,
+    /// `run(16)` in shared order, whose calls each wait once.
+    Run,
+}
+
+/// A task takes 64 copies of `payload`. Comparing two types gives the cost of dropping payloads.
+pub(crate) fn take_payloads<T>(broker: &Broker, driver: Driver, payload: T) -> Result<u64>
+where
+    T: Clone + Send + Sync + 'static,
+{
+    let order = match driver {
+        Driver::Stream => DeliveryOrder::Partition,
+        Driver::Run => DeliveryOrder::Shared,
+    };
+    let topic = broker.create_topic("topic", TopicConfig::<T>::new())?;
+    let group = topic.group("group", GroupConfig::earliest().order(order))?;
+    let consumer = group.consumer("member")?;
+
+    let mut executor = Executor::default();
+    match driver {
+        Driver::Stream => {
+            let deliveries = consumer.into_stream();
+            executor.spawn(deliveries.for_each(async |next| next.unwrap().ack().unwrap()));
+        }
+        Driver::Run => {
+            let run = consumer.run(16, async |_| {
+                yield_once().await;
+                Ok(())
+            });
+            executor.spawn(async { run.await.unwrap() });
+        }
+    }
+
+    Rounds::one_lap(64).run(|measure| {
+        topic.publish_batch(&mut vec![payload.clone(); 64])?;
+        measure(&mut || executor.run_until_idle());
+
+        ensure!(group.lag()? == 0, "a record was not acknowledged");
+        Ok(())
+    })
+}
+
+async fn yield_once() {
+    let mut has_yielded = false;
+
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
 /// `run(1)` takes a [`Backlog`] with an empty handler.
 pub(crate) fn run_on_backlog(broker: &Broker) -> Result<u64> {
     receive_backlog(broker, async |consumer| {

@@ -132,18 +132,29 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("backlog, filter 1%", 105.0, |broker| {
         backlog::filter(broker, 1, 100, None)
     }),
-    Scenario::new("dropping, handler, 1 available", 663.0, |broker| {
+    Scenario::new("dropping, handler, 1 available", 752.0, |broker| {
         dropping::handler(broker, Partition, 1)
     }),
-    Scenario::new("dropping, handler, 64 available", 50.2, |broker| {
+    Scenario::new("dropping, handler, 64 available", 57.6, |broker| {
         dropping::handler(broker, Partition, 64)
     }),
-    Scenario::new("dropping, shared order, 1 available", 2728.0, |broker| {
+    Scenario::new("dropping, shared order, 1 available", 2650.0, |broker| {
         dropping::handler(broker, Shared, 1)
     }),
-    Scenario::new("dropping, shared order, 64 available", 199.0, |broker| {
+    Scenario::new("dropping, shared order, 64 available", 215.0, |broker| {
         dropping::handler(broker, Shared, 64)
     }),
+    Scenario::new("dropping, publish past DropOldest(1)", 1260.0, |broker| {
+        dropping::publish_past_idle_group(broker, 1)
+    }),
+    Scenario::new("dropping, publish past DropOldest(64)", 250.0, |broker| {
+        dropping::publish_past_idle_group(broker, 64)
+    }),
+    Scenario::growth(
+        "growth, dropping among members",
+        1.3,
+        dropping::among_members,
+    ),
     Scenario::growth(
         "growth, dropping beside idle groups",
         1.05,
@@ -168,6 +179,21 @@ const ASYNC_FEATURE: &[Scenario] = &[
         asynchronous::run(broker, 64)
     }),
     Scenario::new("stream", 623.0, asynchronous::stream),
+    Scenario::new("stream, no destructor", 569.0, |broker| {
+        asynchronous::take_payloads(broker, asynchronous::Driver::Stream, 7_u64)
+    }),
+    Scenario::new("stream, destructor", 1220.0, |broker| {
+        asynchronous::take_payloads(broker, asynchronous::Driver::Stream, dropping::payload(7))
+    }),
+    Scenario::new("stream, boxed", 1490.0, |broker| {
+        asynchronous::take_payloads(broker, asynchronous::Driver::Stream, Box::new(7_u64))
+    }),
+    Scenario::new("run(16), no destructor", 3720.0, |broker| {
+        asynchronous::take_payloads(broker, asynchronous::Driver::Run, 7_u64)
+    }),
+    Scenario::new("run(16), destructor", 4360.0, |broker| {
+        asynchronous::take_payloads(broker, asynchronous::Driver::Run, dropping::payload(7))
+    }),
     Scenario::new(
         "backlog, run(1), empty",
         164.0,

@@ -39,10 +39,8 @@ impl PartitionView<'_> {
             }
         }
 
-        // The borrows may have kept records alive that no longer need to be.
-        if reader.is_some() {
-            drop(reader);
-            log.reclaim();
+        if let Some(reader) = &mut reader {
+            log.end_borrow(reader);
         }
         arrivals.len() as u64
     }

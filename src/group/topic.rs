@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::log::Log;
 use crate::position::Position;
+use crate::sync::unwind::FirstPanic;
 use crate::trace::Tracer;
 
 /// The name and the logs of a topic.
@@ -79,5 +80,10 @@ impl TopicLogs {
         for log in self.logs.iter() {
             log.wake_commit_waiters();
         }
+    }
+
+    /// Returns where the panics of the payloads' destructors are noted.
+    pub(crate) fn first_panic(&self) -> &Arc<FirstPanic> {
+        self.logs[0].ring().first_panic()
     }
 }

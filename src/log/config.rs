@@ -1,5 +1,6 @@
 //! The settings that all logs of a topic share.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::policy::{RetentionPolicy, WhenFull};
@@ -38,6 +39,7 @@ impl LogConfig {
             eager_drop: self.finished != FinishedRecords::Kept && layout.needs_drop(),
             single_producer: None,
             preparation: None,
+            first_panic: Arc::default(),
         }
     }
 }

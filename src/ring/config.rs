@@ -1,8 +1,11 @@
 //! The settings of a ring.
 
+use std::sync::Arc;
+
 use super::factory::Factory;
 use super::slot::SlotLayout;
 use crate::sync::AsymmetricBarrier;
+use crate::sync::unwind::FirstPanic;
 
 /// A claim limit that producers never reach: it takes 73 years at a billion records per second.
 pub(crate) const UNLIMITED: u64 = 1 << 61;
@@ -22,6 +25,8 @@ pub(crate) struct RingConfig {
     pub(crate) single_producer: Option<AsymmetricBarrier>,
     /// Present if the ring is prepared. This excludes `eager_drop`.
     pub(crate) preparation: Option<Preparation>,
+    /// Where to note a panic of a payload's destructor. The rings of a topic share this.
+    pub(crate) first_panic: Arc<FirstPanic>,
 }
 
 /// How a ring gets the memory and the values that its publishes will need.

@@ -1,4 +1,4 @@
-//! The lists in which a ring keeps its gating sequences and its readers' hazard offsets.
+//! The lists in which a ring keeps its gating sequences, and what its lossy groups keep.
 //!
 //! # Caches
 //!

@@ -4,7 +4,9 @@ use std::any::Any;
 use std::mem::{self, ManuallyDrop};
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 /// Runs `f` and returns `None` if it panics. The panic hook has already reported the panic.
 #[inline]
@@ -52,6 +54,37 @@ pub(crate) fn drop_contained<T>(value: T) {
 pub(crate) fn drop_panic(payload: Box<dyn Any + Send>) {
     if let Err(second) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
         mem::forget(second);
+    }
+}
+
+/// The message of the first of some contained panics, for a later report.
+#[derive(Default)]
+pub(crate) struct FirstPanic {
+    /// Keeps a second thread from waiting for the one that is setting `message`.
+    is_claimed: AtomicBool,
+    message: OnceLock<String>,
+}
+
+impl FirstPanic {
+    #[cold]
+    pub(crate) fn note(&self, message: String) {
+        if !self.is_claimed.swap(true, Relaxed) {
+            let _ = self.message.set(message);
+        }
+    }
+
+    /// Does what [`drop_contained`] does, and notes a panic.
+    #[inline]
+    pub(crate) fn drop_value<T>(&self, value: T) {
+        if mem::needs_drop::<T>()
+            && let Err(message) = contain_with_message(|| drop(value))
+        {
+            self.note(message);
+        }
+    }
+
+    pub(crate) fn message(&self) -> Option<&str> {
+        self.message.get().map(String::as_str)
     }
 }
 

@@ -154,3 +154,97 @@ fn try_publish_succeeds_while_a_consumer_is_suspended_on_its_way_to_sleep() {
         while_suspended(sleeper(&topic), || assert!(producer.try_publish(1).is_ok()));
     });
 }
+
+/// Creates a topic whose payloads are dropped early, and returns a function that publishes to it.
+fn boxes(broker: &Broker, has_producer: bool) -> (Topic<Box<u64>>, Box<dyn FnMut() + Send>) {
+    let config = TopicConfig::new().capacity(64);
+
+    if has_producer {
+        let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
+        (
+            topic,
+            Box::new(move || _ = producer.try_publish(Box::new(0))),
+        )
+    } else {
+        let topic = broker.create_topic("t", config).unwrap();
+        (
+            topic.clone(),
+            Box::new(move || _ = topic.try_publish(Box::new(0))),
+        )
+    }
+}
+
+fn receive_all(consumer: &mut ringlog::Consumer<Box<u64>>) {
+    while let Ok(batch) = consumer.try_recv(8) {
+        assert!(batch.iter().all(|value| **value == 0));
+        batch.ack().unwrap();
+    }
+}
+
+#[test]
+fn readers_go_on_while_a_publisher_is_suspended() {
+    isolated(|| {
+        for has_producer in [false, true] {
+            for config in [
+                GroupConfig::latest(),
+                GroupConfig::latest().overflow(ringlog::Overflow::DropOldest(1)),
+                GroupConfig::latest().overflow(ringlog::Overflow::DropOldest(20)),
+            ] {
+                let broker = Broker::new();
+                let (topic, publish) = boxes(&broker, has_producer);
+                let group = topic.group("g", config).unwrap();
+                let mut consumer = group.consumer("m").unwrap();
+
+                while_suspended(publish, || {
+                    // These pass a slot that the other thread has claimed. A single producer refuses them.
+                    for _ in 0..3 {
+                        let _ = topic.try_publish(Box::new(0));
+                    }
+
+                    receive_all(&mut consumer);
+                    let _ = (group.stats(), topic.stats());
+                });
+            }
+        }
+    });
+}
+
+#[test]
+fn groups_come_seek_and_go_while_one_of_several_publishers_is_suspended() {
+    isolated(|| {
+        let broker = Broker::new();
+        let (topic, publish) = boxes(&broker, false);
+
+        while_suspended(publish, || {
+            let group = topic.group("g", GroupConfig::latest()).unwrap();
+            let mut consumer = group.consumer("m").unwrap();
+            topic.try_publish(Box::new(0)).unwrap();
+
+            group.seek(0, ringlog::StartAt::Latest).unwrap();
+            receive_all(&mut consumer);
+            group.delete().unwrap();
+        });
+    });
+}
+
+#[test]
+fn publishers_and_readers_go_on_while_a_lossy_reader_is_suspended() {
+    isolated(|| {
+        let broker = Broker::new();
+        let (topic, mut publish) = boxes(&broker, false);
+        let lossy = GroupConfig::latest().overflow(ringlog::Overflow::DropOldest(2));
+        let mut suspended = topic.consumer(lossy.clone()).unwrap();
+        let mut other = topic.consumer(lossy).unwrap();
+
+        let work = move || {
+            (0..5).for_each(|_| publish());
+            receive_all(&mut suspended);
+        };
+        while_suspended(work, || {
+            for _ in 0..200 {
+                topic.try_publish(Box::new(0)).unwrap();
+            }
+            receive_all(&mut other);
+        });
+    });
+}

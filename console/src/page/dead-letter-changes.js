@@ -42,7 +42,7 @@ export function confirmRedrive(app, names, { ids, description, onDone }) {
       const refused = reports.flatMap((report) => report.refused);
 
       onDone(refused.map(([id]) => id));
-      return describeRedrive(ids.length - refused.length, refused);
+      return describeRedrive(ids.length - refused.length, refused, reports.at(-1).evicted);
     },
   });
 }
@@ -79,14 +79,18 @@ function splitRequest(names, ids) {
   return bodies;
 }
 
-function describeRedrive(accepted, refused) {
+function describeRedrive(accepted, refused, evicted) {
   const sentences = [`Accepted ${format.count(accepted, "dead letter")} for redrive.`];
 
   for (const reason of new Set(refused.map(([, reason]) => reason))) {
     const ids = refused.filter(([, other]) => other === reason).map(([id]) => id);
     sentences.push(`Refused ${describeIds(ids)}: ${REFUSALS.get(reason) ?? reason}.`);
   }
-  return { text: sentences.join(" "), isWarning: refused.length > 0 };
+  if (evicted > 0) {
+    const count = format.count(evicted, "older dead letter");
+    sentences.push(`The group has evicted ${count}, which no redrive can restore.`);
+  }
+  return { text: sentences.join(" "), isWarning: refused.length > 0 || evicted > 0 };
 }
 
 function describeIds(ids) {

@@ -1,5 +1,5 @@
 //! Dropping finished payloads on a topic without a retention policy, whose publishers take no part
-//! while it has a group. `reclaim` has the models of hazard offsets, joins and seeks.
+//! while it has a lossless group. `reclaim` has the models of hazards, joins and seeks.
 
 use std::time::Duration;
 
@@ -16,16 +16,21 @@ fn slots(capacity: usize) -> TopicConfig<Payload> {
         .block_when_full(Duration::MAX)
 }
 
-/// Either the publisher sees that the group has left, or the deletion waits for its record.
+/// The deletion does not wait for a record that is being published. If its publisher does not see that the
+/// group has left, the next one drops it. The outcome is what is alive until then.
 fn last_group_leaves_against_publish(producers: Producers) {
-    check(2, [vec![]], move || {
+    check(2, [vec![], vec![0]], move || {
         let fixture = Fixture::with_producers(producers, slots(4));
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(9);
         consume_all(&mut consumer);
 
         race(|| fixture.publish(0), || group.delete().unwrap());
-        fixture.live()
+        let live = fixture.live();
+
+        fixture.publish(1);
+        assert_eq!(fixture.live(), [0_u64; 0]);
+        live
     });
 }
 
@@ -39,18 +44,23 @@ fn last_group_leaves_against_single_producer() {
     last_group_leaves_against_publish(Producers::Single);
 }
 
-/// The seek can pass a record that is claimed but not published, and must still drop it.
+/// The seek can pass a record that is claimed but not published, and leaves it to the next batch.
 #[test]
 fn seek_to_the_end_against_publish() {
-    check(2, [(0, vec![0]), (1, vec![])], || {
+    check(2, [(0, vec![0]), (1, vec![]), (1, vec![0])], || {
         let fixture = Fixture::new(slots(2));
-        let (group, _consumer) = fixture.consumer("group");
+        let (group, mut consumer) = fixture.consumer("group");
 
         let (_, offset) = race(
             || fixture.publish(0),
             || group.seek(0, StartAt::Latest).unwrap(),
         );
-        (offset, fixture.live())
+        let live = fixture.live();
+
+        fixture.publish(1);
+        consume_all(&mut consumer);
+        assert_eq!(fixture.live(), [0_u64; 0]);
+        (offset, live)
     });
 }
 
@@ -149,7 +159,7 @@ fn lapped_borrow_ends_against_a_publisher_that_moves_its_page() {
     });
 }
 
-/// The handler raises its hazard offset after its first record, and still borrows the second one.
+/// The handler raises its hazard after its first record, and still borrows the second one.
 fn handler_in_parts_against_seek(order: DeliveryOrder) {
     check(2, [vec![], vec![0], vec![0, 1]], move || {
         let fixture = Fixture::new(slots(8));
@@ -193,7 +203,7 @@ fn handler_in_parts_against_the_ack_of_another_group() {
     });
 }
 
-/// One hazard offset protects the records on both pages.
+/// One hazard protects the records on both pages.
 #[test]
 fn batch_on_two_pages_against_seek() {
     check(1, [vec![], vec![1, 2]], || {
@@ -253,7 +263,7 @@ fn group_passes_a_record_that_is_lapped_before_it_is_published() {
         let fixture = Fixture::new(slots(1).overwrite_oldest());
         let (group, _consumer) = fixture.consumer("group");
 
-        let (late, _) = race(
+        race(
             || fixture.publish(0),
             || {
                 uninterrupted(|| fixture.publish_batch([1, 2, 3]));
@@ -261,10 +271,10 @@ fn group_passes_a_record_that_is_lapped_before_it_is_published() {
             },
         );
 
-        // The seek has not passed the record if that was claimed last.
-        let mut live = fixture.live();
-        live.retain(|&id| id != 0 || late < 3);
-        live
+        // The seek does not wait for the record, so it can be left until its page is moved again.
+        fixture.publish(4);
+        group.seek(0, StartAt::Latest).unwrap();
+        fixture.live()
     });
 }
 
@@ -318,7 +328,7 @@ fn member_fills_its_cache_against_a_join() {
     });
 }
 
-/// Detaching settles nothing, so only the hazard offset orders the read before the drop.
+/// Detaching settles nothing, so only the hazard orders the read before the drop.
 #[test]
 fn detach_against_seek() {
     check(3, [vec![]], || {

@@ -94,7 +94,7 @@ fn seek_against_a_reader_that_begins_to_borrow() {
     });
 }
 
-/// Expiry raises the retention start without changing the cursor, so only the hazard offset
+/// Expiry raises the retention start without changing the cursor, so only the hazard
 /// protects the reader.
 #[test]
 fn age_expiry_against_a_reader_that_begins_to_borrow() {
@@ -114,7 +114,7 @@ fn age_expiry_against_a_reader_that_begins_to_borrow() {
 
 /// The reader borrows both records to hash their keys, and then the second one without a release.
 #[test]
-fn seek_against_a_reader_that_moves_its_hazard_offset() {
+fn seek_against_a_reader_that_moves_its_hazard() {
     check(2, [0, 1], || {
         let fixture = Fixture::new(eager(2).key_with(Payload::id));
         let config = start_at(StartAt::Earliest).order(DeliveryOrder::Key);
@@ -133,13 +133,23 @@ fn seek_against_a_reader_that_moves_its_hazard_offset() {
     });
 }
 
+/// The reader hashes the keys of both records, and then borrows only the first. The publisher takes no
+/// lock, so only the end of the announcement orders its drop of the second. The outcome is whether the
+/// reader has received record 0.
 #[test]
-fn deleting_the_last_group_against_publish() {
-    check(2, [vec![]], || {
-        let fixture = Fixture::new(eager(1));
-        let group = fixture.group("group");
-        race(|| fixture.publish(0), || group.delete().unwrap());
-        fixture.live()
+fn overwrite_against_a_reader_that_shortens_its_hazard() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(eager(2).overwrite_oldest().key_with(Payload::id));
+        let config = start_at(StartAt::Earliest).order(DeliveryOrder::Key);
+        let (_group, mut consumer) = fixture.consumer_with("group", config);
+        fixture.publish_batch([0, 1]);
+
+        let consumer = &mut consumer;
+        let (batch, ()) = race(
+            move || consumer.try_recv(1).ok(),
+            || fixture.publish_batch([2, 3]),
+        );
+        batch.is_some_and(|batch| ids(&batch) == [0])
     });
 }
 

@@ -9,7 +9,7 @@ use ringlog::stats::GroupStats;
 
 use super::config::GROUP_NAMES;
 use super::{TOPIC, World};
-use crate::history::{self, End, Seen};
+use crate::history::{self, End, History, Seen, Span};
 use crate::payload::live_originals;
 use crate::scenario::{
     Driver, GroupOp, Job, MEMBERS, MemberId, MemberOp, Op, Outcome, Settings, Settlement, TableOp,
@@ -61,12 +61,15 @@ impl World {
         let is_closed = history::read(|it| it.has_call(|call| call.op.is_close()));
         let is_finished = history::read(|it| it.has_call(|call| call.op == Op::Finish));
         if is_drained && !is_closed {
-            self.require_finished_payloads_dropped();
+            if !history::read(may_have_skipped_claim) {
+                self.require_finished_payloads_dropped();
+            }
 
             if is_finished {
                 self.require_members_end();
             } else {
                 self.publish_last_record();
+                self.require_finished_payloads_dropped();
             }
         }
 
@@ -77,8 +80,7 @@ impl World {
         self.read_ending()
     }
 
-    /// Checks that a drained topic has dropped the payloads of the records that it has removed. No
-    /// later event would drop one that a race has left behind.
+    /// Checks that a drained topic has dropped the payloads of the records that it has removed.
     fn require_finished_payloads_dropped(&self) {
         let Settings {
             kind, is_recent, ..
@@ -235,4 +237,16 @@ impl World {
             offsets: offsets.collect(),
         })
     }
+}
+
+/// Returns `true` if a record may have been removed between its claim and its publication. No thread waits
+/// for such a record, so its payload and the later ones can stay until the next batch.
+fn may_have_skipped_claim(history: &History) -> bool {
+    let is_delivered = |id| history.deliveries.iter().any(|delivery| delivery.id == id);
+
+    history.publishes.iter().enumerate().any(|(id, publish)| {
+        let is_in_race = |race: Span| publish.span.overlaps(race.start, race.end);
+
+        history.race.is_some_and(is_in_race) && !is_delivered(id)
+    })
 }

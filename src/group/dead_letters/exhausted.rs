@@ -206,13 +206,20 @@ impl GroupState {
         details: Details,
     ) -> AnyDeadLetter {
         let mut hook = self.this.upgrade().map(RunningHandler::hook);
-        let _scope = HandlerScope::enter(&mut hook);
+        let scope = HandlerScope::enter(&mut hook);
 
         let config = &self.settings.dead_letters;
-        match redriven {
+        let mut dead_letter = match redriven {
             Some(redriven) => config.rebuild(&redriven.dead_letter, details),
             None => config.build(reader, details),
+        };
+        drop(scope);
+
+        // A hook that could not pass the dead letter on has not handled it.
+        if hook.is_some_and(|hook| hook.has_failed()) {
+            dead_letter.details.is_handled = false;
         }
+        dead_letter
     }
 
     fn describe_failure(&self, record: Exhausted, cause: &Cause, reader: &Reader) -> Details {

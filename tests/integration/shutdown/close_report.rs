@@ -460,6 +460,72 @@ fn unread_display_is_no_error_and_leaves_another_handler_the_time_to_flush() -> 
 }
 
 #[test]
+fn dead_letter_whose_hook_could_not_publish_fails_the_close() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let archive = broker.create_topic("archive", TopicConfig::<u64>::new().capacity(2))?;
+    let archived = archive.group("files", GroupConfig::latest())?;
+
+    let config = GroupConfig::latest().on_dead_letter(move |_| _ = archive.try_publish(0));
+    let group = topic.group("g", config)?;
+    group.subscribe("m", |_| Err(Failure::reject("bad")))?;
+    topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
+    simulator.run_until_idle();
+
+    archived.subscribe("m", |_| Ok(()))?;
+    assert_eq!(
+        problems(broker.close()),
+        "t/g has 3 dead letters that its hook has not handled, \
+         and last failed at offset 4 of partition 0: \"bad\""
+    );
+    Ok(())
+}
+
+#[test]
+fn redrive_that_misses_evicted_dead_letters_says_so_and_fails_the_close() -> TestResult {
+    use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+    for has_chosen_capacity in [false, true] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+
+        let mut config = GroupConfig::<u64>::latest().on_dead_letter(|_| ());
+        if has_chosen_capacity {
+            config = config.dead_letter_capacity(1024);
+        }
+        let group = topic.group("g", config)?;
+
+        let is_repaired = std::sync::Arc::new(AtomicBool::new(false));
+        let repair = is_repaired.clone();
+        group.subscribe("m", move |_| {
+            if is_repaired.load(SeqCst) {
+                return Ok(());
+            }
+            Err(Failure::reject("bad"))
+        })?;
+        topic.publish_batch(&mut vec![0; 1030])?;
+        simulator.run_until_idle();
+
+        repair.store(true, SeqCst);
+        let dead_letters = group.dead_letters(None, usize::MAX)?;
+        let report = group.redrive(dead_letters.iter().filter_map(|letter| letter.id()))?;
+        assert_eq!((report.accepted, report.evicted), (1024, 6));
+
+        let result = simulator.broker().close();
+        if has_chosen_capacity {
+            result?;
+        } else {
+            assert_eq!(
+                problems(result),
+                "t/g has 6 dead letters that no redrive has restored (raise `dead_letter_capacity`)"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn dead_letter_whose_hook_has_panicked_fails_the_close_even_after_its_eviction() -> TestResult {
     for backend in BACKENDS {
         for dead_letter_capacity in [1, 10] {
@@ -477,7 +543,7 @@ fn dead_letter_whose_hook_has_panicked_fails_the_close_even_after_its_eviction()
 
             assert_eq!(
                 problems(simulator.broker().close()),
-                "t/g has 1 dead letter for which its hook has not returned, \
+                "t/g has 1 dead letter that its hook has not handled, \
                  and last failed at offset 2 of partition 0: \"bad\""
             );
         }

@@ -142,7 +142,7 @@ fn redrive_and_delete_report_the_ids_that_they_refuse() {
     let refused = json!([{ "id": "999999", "reason": "not_found" }]);
     assert_eq!(
         redrive.arg(&id).exits(PARTIAL).json(),
-        json!({ "accepted": 1, "refused": refused, "remaining": 0 })
+        json!({ "accepted": 1, "refused": refused, "remaining": 0, "evicted": 0 })
     );
 
     let mut delete = shop.command("delete-dead-letters orders billing -y 999999");

@@ -441,6 +441,7 @@ fn redrive_in_batches(
         }
 
         total.accepted += report.accepted;
+        total.evicted = report.evicted;
         total.refused.extend(report.refused);
         bar.inc(batch.len() as u64);
 
@@ -503,6 +504,7 @@ fn print_redrive(report: &RedriveReport, remaining: usize, out: &Output) {
             "accepted": report.accepted,
             "refused": refused.collect::<Vec<_>>(),
             "remaining": remaining,
+            "evicted": report.evicted,
         }));
     }
 
@@ -513,6 +515,12 @@ fn print_redrive(report: &RedriveReport, remaining: usize, out: &Output) {
 
     for (id, reason) in &report.refused {
         out.line(&format!("Refused dead letter {id}: {reason}."));
+    }
+    if report.evicted > 0 {
+        out.line(&format!(
+            "The group has evicted {}, which no redrive can restore.",
+            dead_letters(report.evicted as usize)
+        ));
     }
     if remaining > 0 {
         out.line(&format!(
