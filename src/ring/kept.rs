@@ -192,7 +192,8 @@ impl KeptRecords {
         loop {
             // Acquire: pairs with `replace`.
             let version = self.version.load(Acquire);
-            let (start, end) = (self.start.load(Relaxed), self.end());
+            let start = self.start.load(Relaxed);
+            let end = self.end();
 
             let result = self.ranges(version).fold(initial, |result, range| {
                 combine(result, range.start.max(start)..range.end.min(end))

@@ -509,7 +509,7 @@ fn redrive_that_misses_evicted_dead_letters_says_so_and_fails_the_close() -> Tes
 
         repair.store(true, SeqCst);
         let dead_letters = group.dead_letters(None, usize::MAX)?;
-        let report = group.redrive(dead_letters.iter().filter_map(|letter| letter.id()))?;
+        let report = group.redrive(dead_letters.iter().filter_map(ringlog::DeadLetter::id))?;
         assert_eq!((report.accepted, report.evicted), (1024, 6));
 
         let result = simulator.broker().close();
