@@ -18,6 +18,8 @@ pub(crate) struct TopicLogs {
     /// The age above which no record is delivered, even if its log has not removed it yet.
     pub(crate) max_age: Option<Duration>,
     pub(crate) tracer: Tracer,
+    /// Where the panics of the payloads' destructors are noted.
+    pub(crate) first_panic: Arc<FirstPanic>,
 }
 
 impl TopicLogs {
@@ -80,10 +82,5 @@ impl TopicLogs {
         for log in self.logs.iter() {
             log.wake_commit_waiters();
         }
-    }
-
-    /// Returns where the panics of the payloads' destructors are noted.
-    pub(crate) fn first_panic(&self) -> &Arc<FirstPanic> {
-        self.logs[0].ring().first_panic()
     }
 }

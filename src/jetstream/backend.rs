@@ -299,7 +299,8 @@ impl TopicBackend for ServerTopic {
             let (buffer, external) =
                 Buffer::new(self.codec.clone(), streams.topic.clone(), partition);
             let clock = group.runtime.clock.clone();
-            let log = Log::new(self.log, self.log.ring(self.layout), clock, Some(external))?;
+            let ring = self.log.ring(self.layout, &group.topic.first_panic);
+            let log = Log::new(self.log, ring, clock, Some(external))?;
 
             buffers.push(buffer);
             logs.push(Arc::new(log));
@@ -312,6 +313,7 @@ impl TopicBackend for ServerTopic {
             priority_weights: Box::default(),
             max_age: group.topic.max_age,
             tracer: group.topic.tracer.clone(),
+            first_panic: group.topic.first_panic.clone(),
         });
         let group = group.build(RestoredGroup::default())?;
 

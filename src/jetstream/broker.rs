@@ -181,6 +181,7 @@ impl Broker {
             priority_weights: Box::default(),
             max_age: backend.max_age(),
             tracer: config.tracer.clone(),
+            first_panic: Arc::default(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
         let topic = RemoteTopic::new(state.clone(), server, &config);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::policy::{RetentionPolicy, WhenFull};
 use crate::ring::{RingConfig, SlotLayout};
+use crate::sync::unwind::FirstPanic;
 
 /// What a ring does with the records that every group has [finished](super::finished).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +31,7 @@ pub(crate) struct LogConfig {
 
 impl LogConfig {
     /// Returns the settings of a ring with several producers and no factory.
-    pub(crate) fn ring(&self, layout: SlotLayout) -> RingConfig {
+    pub(crate) fn ring(&self, layout: SlotLayout, first_panic: &Arc<FirstPanic>) -> RingConfig {
         RingConfig {
             layout,
             capacity: self.capacity,
@@ -39,7 +40,7 @@ impl LogConfig {
             eager_drop: self.finished != FinishedRecords::Kept && layout.needs_drop(),
             single_producer: None,
             preparation: None,
-            first_panic: Arc::default(),
+            first_panic: first_panic.clone(),
         }
     }
 }

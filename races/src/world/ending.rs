@@ -245,7 +245,12 @@ fn may_have_skipped_claim(history: &History) -> bool {
     let is_delivered = |id| history.deliveries.iter().any(|delivery| delivery.id == id);
 
     history.publishes.iter().enumerate().any(|(id, publish)| {
-        let is_in_race = |race: Span| publish.span.overlaps(race.start, race.end);
+        // A delayed record is claimed later, by a background job.
+        let claimed_by = match publish.due {
+            Some(_) => publish.appended_by,
+            None => publish.span.end,
+        };
+        let is_in_race = |race: Span| race.overlaps(publish.span.start, claimed_by);
 
         history.race.is_some_and(is_in_race) && !is_delivered(id)
     })

@@ -6,7 +6,6 @@ use std::time::Duration;
 use ringlog::Failure;
 
 use super::*;
-use crate::support::local_backends::BACKENDS;
 
 type Request = Sender<()>;
 
@@ -94,9 +93,10 @@ fn caller_is_disconnected_when_its_request_has_failed() -> TestResult {
     Ok(())
 }
 
+#[cfg(feature = "local")]
 #[test]
 fn hook_that_owns_its_topic_is_dropped_with_the_broker() -> TestResult {
-    for backend in BACKENDS {
+    for backend in local_backends::BACKENDS {
         let simulator = backend.simulator();
         let topic = simulator.broker().create_topic("t", backend.config())?;
 
