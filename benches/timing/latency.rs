@@ -1,7 +1,7 @@
-//! Latency with criterion: p50, p99 and p99.9 of a round trip and of one way.
+//! Latency with criterion: p50, p99 and p99.9 of a round trip, of one way, and of a chain of stages.
 //!
 //! Run it with `cargo bench -p ringlog-benches --bench latency [FILTER]`, which needs two idle
-//! cores and takes about a minute without a filter. To compare two commits, add
+//! cores and takes about two minutes without a filter. To compare two commits, add
 //! `-- --save-baseline NAME` for the first and `-- --baseline NAME` for the second.
 //!
 //! An iteration is a run of many records through new topics. The time that criterion reports is
@@ -21,11 +21,21 @@ use runner::queues::ringlog::Options;
 /// A million records per second.
 const ONE_WAY: Traffic = Traffic::Paced(Duration::from_micros(1));
 
-const WORKLOADS: [(&str, Traffic, Options); 4] = [
+const WORKLOADS: [(&str, Traffic, Options); 6] = [
     ("round_trip/spinning", Traffic::RoundTrip, Options::SPINNING),
     ("round_trip/default", Traffic::RoundTrip, Options::TOPIC),
     ("one_way/spinning", ONE_WAY, Options::SPINNING),
     ("one_way/default", ONE_WAY, Options::TOPIC),
+    (
+        "two_stages/spinning",
+        Traffic::ThroughStages,
+        Options::SPINNING,
+    ),
+    (
+        "two_stages/default",
+        Traffic::ThroughStages,
+        Options::PRODUCER,
+    ),
 ];
 
 const PERCENTILES: [f64; 3] = [50.0, 99.0, 99.9];
@@ -48,7 +58,10 @@ fn main() {
 
         for percentile in PERCENTILES {
             let run = || {
-                let sample = queues::ringlog::run(&setup, options);
+                let sample = match traffic {
+                    Traffic::ThroughStages => queues::ringlog::chain(&setup, 2, options),
+                    _ => queues::ringlog::run(&setup, options),
+                };
                 Duration::from_nanos(sample.latencies.value_at_percentile(percentile))
             };
 

@@ -37,6 +37,8 @@ pub enum Receive {
     Handler,
     /// `Group::subscribe_batch`.
     BatchHandler,
+    /// `Consumer::for_each`.
+    ForEach,
     /// `Consumer::recv` and `Batch::ack`.
     Pull,
 }
@@ -210,6 +212,16 @@ impl Workload {
                     Ok(())
                 });
                 subscription.unwrap();
+            }
+            Receive::ForEach => {
+                let consumer = group.consumer(member).unwrap();
+                thread::spawn(move || {
+                    let result = consumer.for_each(move |record| {
+                        report.check(&record);
+                        Ok(())
+                    });
+                    result.unwrap();
+                });
             }
             Receive::Pull => {
                 let mut consumer = group.consumer(member).unwrap();

@@ -5,8 +5,10 @@
 //! only. The JetStream scenarios need the `jetstream` feature and a server.
 //!
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
-//! of a scenario, in alternating order, and ratios are taken within a round.
+//! of a scenario, in alternating order, and ratios are taken within a round. If the two threads of a
+//! scenario are pinned, the rounds with [near and far cores](distance) are reported apart.
 
+mod distance;
 mod durable;
 mod fan_out;
 #[cfg(feature = "jetstream")]
@@ -22,12 +24,14 @@ mod tasks;
 mod waiters;
 
 use std::env;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use distance::{Distance, round_trip_of_cache_line};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
-use runner::harness::{Sample, Setup, Traffic};
+use runner::harness::{Placement, Sample, Setup, Traffic};
 use scenario::{Comparison, Metric, Queue, Scenario};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
@@ -74,19 +78,16 @@ fn main() -> Result<()> {
     let mut slow_rounds = String::new();
     let mut slow_trips = String::new();
     let mut throughputs = String::new();
+    let mut distance_lines = String::new();
     // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
     for scenario in scenarios {
         progress.set_message(scenario.name.clone());
-        let samples = measure(&scenario, rounds(&scenario), &progress);
+        let Rounds { samples, distances } = measure(&scenario, rounds(&scenario), &progress);
         if scenario.comparisons.is_empty() {
             throughputs.extend(throughput_lines(&scenario, &samples));
         } else {
-            results.rows.extend(
-                scenario
-                    .comparisons
-                    .iter()
-                    .map(|t| row(&scenario, t, &samples)),
-            );
+            results.rows.extend(rows(&scenario, &samples, &distances));
+            distance_lines.extend(distance_line(&scenario, &distances));
             results.charts.extend(chart(&scenario, &samples));
             slow_rounds.extend(slow_round_lines(&scenario, &samples));
             slow_trips.extend(slow_trip_lines(&scenario, &samples));
@@ -95,6 +96,10 @@ fn main() -> Result<()> {
     progress.finish_and_clear();
 
     println!("{results}");
+    if !distance_lines.is_empty() {
+        println!("The rounds by the round trip of a cache line between the two cores:\n");
+        println!("| Scenario | Near | Far | Mixed |\n|---|--:|--:|--:|\n{distance_lines}");
+    }
     if !slow_rounds.is_empty() {
         println!("Rounds with a median above {} µs:\n", SLOW_MEDIAN / 1000);
         println!("| Scenario | Peer | ringlog | Peer |\n|---|---|--:|--:|\n{slow_rounds}");
@@ -123,18 +128,87 @@ fn check(scenario: &Scenario) {
     println!("{}: verified", scenario.name);
 }
 
-/// Returns the samples of each queue, one for each round.
-fn measure(scenario: &Scenario, rounds: usize, progress: &ProgressBar) -> Vec<Vec<Sample>> {
+struct Rounds {
+    /// The samples of each queue, one for each round.
+    samples: Vec<Vec<Sample>>,
+    /// For each round, the round trip of a cache line, unless the [`Distance`] has changed during it. This
+    /// is empty unless the threads are pinned to two cores.
+    distances: Vec<Option<Duration>>,
+}
+
+fn measure(scenario: &Scenario, rounds: usize, progress: &ProgressBar) -> Rounds {
+    let is_pinned = scenario.setup.placement == Placement::TwoCores;
+    let measure_distance = || is_pinned.then(round_trip_of_cache_line);
+
     let mut samples = Vec::from_iter(scenario.queues.iter().map(|_| Vec::new()));
+    let mut distances = Vec::new();
     let mut order = Vec::from_iter(scenario.queues.iter().enumerate());
+
     for _ in 0..rounds {
+        let first = measure_distance();
+        let mut has_moved = false;
+
         for &(index, queue) in &order {
             samples[index].push(queue.run(&scenario.setup));
+            has_moved |= measure_distance().map(Distance::of) != first.map(Distance::of);
             progress.inc(1);
         }
         order.reverse();
+
+        distances.extend(first.map(|first| (!has_moved).then_some(first)));
     }
-    samples
+    Rounds { samples, distances }
+}
+
+/// Returns the rows of each comparison: one for each distance that a round has had, or else one for all
+/// rounds.
+fn rows(scenario: &Scenario, samples: &[Vec<Sample>], distances: &[Option<Duration>]) -> Vec<Row> {
+    let samples_at = |distance| {
+        let of_queue = |samples: &Vec<Sample>| {
+            let rounds = samples.iter().zip(distances);
+            let rounds = rounds.filter(|(_, trip)| trip.map(Distance::of) == Some(distance));
+
+            Vec::from_iter(rounds.map(|(sample, _)| sample.clone()))
+        };
+        (distance, Vec::from_iter(samples.iter().map(of_queue)))
+    };
+
+    let mut parts = Vec::from([Distance::Near, Distance::Far].map(samples_at));
+    parts.retain(|(_, samples)| !samples[0].is_empty());
+
+    let mut rows = Vec::new();
+    for comparison in &scenario.comparisons {
+        if parts.is_empty() {
+            rows.push(row(scenario, comparison, samples));
+        }
+
+        for (distance, samples) in &parts {
+            let mut row = row(scenario, comparison, samples);
+            row.name += &format!(", {distance}");
+            rows.push(row);
+        }
+    }
+    rows
+}
+
+/// Returns a line of a Markdown table with the number of rounds at each distance, and their median round
+/// trip.
+fn distance_line(scenario: &Scenario, distances: &[Option<Duration>]) -> Option<String> {
+    let cell = |distance| {
+        let mut trips = Vec::from_iter(distances.iter().flatten());
+        trips.retain(|&&trip| Distance::of(trip) == distance);
+        trips.sort();
+
+        match trips.get(trips.len() / 2) {
+            Some(median) => format!("{} at {} ns", trips.len(), median.as_nanos()),
+            None => "0".into(),
+        }
+    };
+
+    let [near, far] = [Distance::Near, Distance::Far].map(cell);
+    let mixed = distances.iter().filter(|trip| trip.is_none()).count();
+
+    (!distances.is_empty()).then(|| format!("| {} | {near} | {far} | {mixed} |\n", scenario.name))
 }
 
 fn value(metric: Metric, sample: &Sample) -> f64 {
@@ -229,7 +303,10 @@ fn slow_round_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String>
 /// Returns a line of a Markdown table for each queue, with the median share of its round trips that
 /// were slow. A percentile near that share measures the machine more than the queue.
 fn slow_trip_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String> {
-    if !matches!(scenario.setup.traffic, Traffic::RoundTrip) {
+    if !matches!(
+        scenario.setup.traffic,
+        Traffic::RoundTrip | Traffic::ThroughStages
+    ) {
         return Vec::new();
     }
 

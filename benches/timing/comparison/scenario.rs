@@ -69,6 +69,13 @@ impl Comparison {
         Self { ours, ..self }
     }
 
+    pub(crate) fn at_most(self, limit: f64) -> Self {
+        Self {
+            limit: Some(limit),
+            ..self
+        }
+    }
+
     pub(crate) fn is_peer(&self, queue: &str) -> bool {
         self.peers.iter().any(|peer| queue.starts_with(peer))
     }

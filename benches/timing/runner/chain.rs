@@ -49,7 +49,7 @@ impl<S> ChainSender<S> {
 }
 
 impl<S: Sender> Sender for ChainSender<S> {
-    #[inline]
+    #[inline(always)]
     fn send(&mut self, mut value: Payload) {
         value.hash = value.hash.wrapping_sub(self.earlier_stages);
         self.sender.send(value);

@@ -193,6 +193,47 @@ impl<H: Counting> Handler for Timed<H> {
     }
 }
 
+/// Notes when each record arrives.
+#[derive(Default)]
+pub(crate) struct ArrivalLog {
+    check: InOrder,
+    times: Vec<Instant>,
+}
+
+impl ArrivalLog {
+    pub(crate) fn new(records: u64) -> Self {
+        Self {
+            check: InOrder::default(),
+            times: vec![Instant::now(); records as usize],
+        }
+    }
+
+    /// Returns the number of records that have arrived.
+    #[inline]
+    pub(crate) fn count(&self) -> u64 {
+        self.check.count()
+    }
+
+    pub(crate) fn verified(self) -> Vec<Instant> {
+        self.check.verify(self.times.len() as u64);
+        self.times
+    }
+}
+
+impl Handler for ArrivalLog {
+    type Output = Self;
+
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.times[self.check.count() as usize] = Instant::now();
+        self.check.handle(value);
+    }
+
+    fn finish(&mut self) -> Self {
+        mem::take(self)
+    }
+}
+
 /// Keeps the thread busy for this long.
 pub(crate) fn spin_for(duration: Duration) {
     let end = Instant::now() + duration;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
-use std::{hint, mem, thread};
+use std::{hint, thread};
 
 use core_affinity::CoreId;
 use cpu_time::ProcessTime;
@@ -13,8 +13,10 @@ use crossbeam_utils::CachePadded;
 use hdrhistogram::Histogram;
 use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
 
-use crate::runner::delays::Delays;
-use crate::runner::handlers::{Counting, Handler, InOrder, KeyOrder, Prices, Timed, WithWork};
+use crate::runner::handlers::{
+    ArrivalLog, Counting, Handler, InOrder, KeyOrder, Prices, Timed, WithWork,
+};
+use crate::runner::round_trip::{Client, Echo};
 
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
@@ -73,7 +75,10 @@ pub(crate) enum Traffic {
     Backlog,
     /// One record travels to another thread, and back through a second queue.
     RoundTrip,
-    /// A round trip with [`Delays`] on both threads.
+    /// One record travels through the stages of a [chain](crate::runner::chain), whose last stage has
+    /// sent it.
+    ThroughStages,
+    /// A round trip with [delays](crate::runner::delays) on both threads.
     DelayedRoundTrip,
     /// The sender spins until each record is due. Latency counts from that intended time, so a
     /// stall counts against every record that it delays.
@@ -130,6 +135,7 @@ pub(crate) enum Placement {
 }
 
 /// The result of one run. Times are in nanoseconds.
+#[derive(Clone)]
 pub(crate) struct Sample {
     /// The elapsed time for each record that was sent.
     pub(crate) time: f64,
@@ -200,6 +206,7 @@ impl Setup {
         match self.traffic {
             Traffic::Throughput | Traffic::Backlog | Traffic::Sparse(_) => self.throughput(queue()),
             Traffic::RoundTrip | Traffic::DelayedRoundTrip => self.round_trip(pair(), pair()),
+            Traffic::ThroughStages => self.through_stages(pair()),
             Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
             Traffic::FirstRecord => self.first_records(pair),
         }
@@ -360,38 +367,31 @@ impl Setup {
     }
 
     fn round_trip<S: Sender, R: Receiver>(&self, requests: (S, R), replies: (S, R)) -> Sample {
-        let ((mut request, requests), (reply, replies)) = (requests, replies);
+        let ((request, requests), (reply, replies)) = (requests, replies);
         let total = self.warm_up() + self.records;
-        let delays =
-            || matches!(self.traffic, Traffic::DelayedRoundTrip).then(Delays::for_current_thread);
 
-        let client = |start: &Start| {
-            send_request(&mut request, 0, self.batch);
-            let client = Client {
-                log: ArrivalLog::new(total),
-                sender: Some(request),
-                request_len: self.batch,
-                delays: delays(),
-            };
-            replies.run(client, || start.wait()).0
-        };
-        let server = |start: &Start| {
-            let echo = Echo {
-                sender: reply,
-                request_len: self.batch,
-                replies: 0,
-                check: InOrder::default(),
-                delays: delays(),
-            };
-            requests.run(echo, || start.wait()).0
-        };
-        let (sample, mut logs, served) = self.run_threads(total, [client], [server]);
+        let client = |start: &Start| replies.run(Client::new(request, self), || start.wait()).0;
+        let server = |start: &Start| requests.run(Echo::new(reply, self), || start.wait()).0;
+        let (sample, mut trips, served) = self.run_threads(total, [client], [server]);
         served[0].verify(total * self.batch);
 
-        // The first measured trip starts when the last reply of the warm-up arrives.
-        let arrivals = logs.remove(0).verified();
-        let arrivals = &arrivals[self.warm_up() as usize - 1..];
-        sample.with_latencies(arrivals.windows(2).map(|pair| pair[1] - pair[0]))
+        sample.with_latencies(trips.remove(0).into_iter().skip(self.warm_up() as usize))
+    }
+
+    fn through_stages(&self, (sender, last_stage): (impl Sender, impl Receiver)) -> Sample {
+        let total = self.warm_up() + self.records;
+
+        let client = |start: &Start| last_stage.run(Client::new(sender, self), || start.wait()).0;
+        let (sample, mut trips, _) = self.run_threads(total, [client], None::<fn(&Start)>);
+
+        sample.with_latencies(trips.remove(0).into_iter().skip(self.warm_up() as usize))
+    }
+
+    /// Places the calling thread, which runs a stage of a chain before the last.
+    pub(crate) fn pin_earlier_stage(&self) {
+        if let (Placement::TwoCores, Some(&core)) = (self.placement, cores().get(1)) {
+            core_affinity::set_for_current(core);
+        }
     }
 
     fn first_records<S: Sender, R: Receiver>(&self, queue: impl Fn() -> (S, R)) -> Sample {
@@ -522,110 +522,5 @@ fn send_each(sender: &mut impl Sender, records: u64) {
 fn send_batches(sender: &mut impl Sender, records: u64, batch: u64) {
     for first in (0..records).step_by(batch as usize) {
         sender.send_batch(first..records.min(first + batch));
-    }
-}
-
-/// Notes when each record arrives.
-#[derive(Default)]
-struct ArrivalLog {
-    check: InOrder,
-    times: Vec<Instant>,
-}
-
-impl ArrivalLog {
-    fn new(records: u64) -> Self {
-        Self {
-            check: InOrder::default(),
-            times: vec![Instant::now(); records as usize],
-        }
-    }
-
-    fn verified(self) -> Vec<Instant> {
-        self.check.verify(self.times.len() as u64);
-        self.times
-    }
-}
-
-impl Handler for ArrivalLog {
-    type Output = Self;
-
-    #[inline]
-    fn handle(&mut self, value: &Payload) {
-        self.times[self.check.count() as usize] = Instant::now();
-        self.check.handle(value);
-    }
-
-    fn finish(&mut self) -> Self {
-        mem::take(self)
-    }
-}
-
-/// Sends the next request when a reply arrives. A round trip includes one reading of the clock.
-struct Client<S> {
-    log: ArrivalLog,
-    sender: Option<S>,
-    request_len: u64,
-    delays: Option<Delays>,
-}
-
-impl<S: Sender> Handler for Client<S> {
-    type Output = ArrivalLog;
-
-    #[inline]
-    fn handle(&mut self, value: &Payload) {
-        if let Some(delays) = &mut self.delays {
-            delays.apply();
-        }
-
-        self.log.handle(value);
-        let next = self.log.check.count();
-        match &mut self.sender {
-            Some(sender) if next < self.log.times.len() as u64 => {
-                send_request(sender, next, self.request_len)
-            }
-            sender => *sender = None,
-        }
-    }
-
-    fn finish(&mut self) -> ArrivalLog {
-        self.log.finish()
-    }
-}
-
-/// Sends the `len` records of the request with this number.
-#[inline]
-fn send_request(sender: &mut impl Sender, number: u64, len: u64) {
-    for n in number * len..(number + 1) * len {
-        sender.send(payload(n));
-    }
-}
-
-/// Replies to the last record of each request.
-struct Echo<S> {
-    sender: S,
-    request_len: u64,
-    replies: u64,
-    check: InOrder,
-    delays: Option<Delays>,
-}
-
-impl<S: Sender> Handler for Echo<S> {
-    type Output = InOrder;
-
-    #[inline]
-    fn handle(&mut self, value: &Payload) {
-        if let Some(delays) = &mut self.delays {
-            delays.apply();
-        }
-
-        self.check.handle(value);
-        if self.check.count() == (self.replies + 1) * self.request_len {
-            self.sender.send(payload(self.replies));
-            self.replies += 1;
-        }
-    }
-
-    fn finish(&mut self) -> InOrder {
-        mem::take(&mut self.check)
     }
 }

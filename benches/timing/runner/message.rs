@@ -44,6 +44,27 @@ impl Message for Vec<u8> {
     }
 }
 
+/// The payload itself, with a destructor that does nothing.
+#[derive(Clone)]
+pub(crate) struct WithDestructor(Payload);
+
+impl Drop for WithDestructor {
+    #[inline]
+    fn drop(&mut self) {}
+}
+
+impl Message for WithDestructor {
+    #[inline(always)]
+    fn new(payload: Payload) -> Self {
+        Self(payload)
+    }
+
+    #[inline(always)]
+    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
+        reader(&self.0)
+    }
+}
+
 /// Like the README's `Trade`, this has a destructor but owns no memory.
 #[derive(Clone)]
 pub(crate) struct Trade {

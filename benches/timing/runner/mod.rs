@@ -10,4 +10,5 @@ pub(crate) mod handlers;
 pub(crate) mod harness;
 pub(crate) mod message;
 pub(crate) mod queues;
+mod round_trip;
 pub(crate) mod slow_journal;

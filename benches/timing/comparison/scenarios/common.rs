@@ -14,8 +14,10 @@ use crate::tasks::Budget;
 
 pub(super) const P50: Metric = Percentile(50.0);
 pub(super) const DISRUPTOR: &[&str] = &["disruptor"];
+pub(super) const STOCK: &[&str] = &["disruptor, stock"];
 pub(super) const CROSSBEAM: &[&str] = &["crossbeam-channel"];
 pub(super) const TOKIO: &[&str] = &["tokio"];
+pub(super) const FOR_EACH: &str = "ringlog, for_each";
 pub(super) const PULL: &str = "ringlog, recv + ack";
 pub(super) const PUBLISH_BATCH: &str = "ringlog, publish_batch";
 pub(super) const BATCH_HANDLER: &str = "ringlog, batch handler";
@@ -57,6 +59,7 @@ pub(super) fn ringlog(options: Options) -> Queue {
     let name = match options.driver {
         Receive::Handler => "ringlog",
         Receive::BatchHandler => BATCH_HANDLER,
+        Receive::ForEach => FOR_EACH,
         Receive::Pull => PULL,
     };
     named(name, options)
@@ -90,7 +93,8 @@ pub(super) type Topology = fn(&Setup, queues::disruptor::Options) -> Sample;
 /// The disruptor with readers that never pause.
 pub(super) fn disruptor(run: Topology, wait: Wait) -> Queue {
     let name = match wait {
-        Wait::Spin => "disruptor, spinning",
+        Wait::Busy => STOCK[0],
+        Wait::Spin => "disruptor, hinted",
         Wait::Backoff => "disruptor, backing off",
         Wait::Yield => "disruptor, yielding",
     };
@@ -100,7 +104,7 @@ pub(super) fn disruptor(run: Topology, wait: Wait) -> Queue {
 
 pub(super) fn rtrb(wait: Wait) -> Queue {
     let name = match wait {
-        Wait::Spin => "rtrb, spinning",
+        Wait::Busy | Wait::Spin => "rtrb, spinning",
         Wait::Backoff => "rtrb, backing off",
         Wait::Yield => "rtrb, yielding",
     };
@@ -109,7 +113,7 @@ pub(super) fn rtrb(wait: Wait) -> Queue {
 
 pub(super) fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
     let name = match wait {
-        Wait::Spin => "photon-ring, spinning",
+        Wait::Busy | Wait::Spin => "photon-ring, spinning",
         Wait::Backoff => "photon-ring, backing off",
         Wait::Yield => "photon-ring, yielding",
     };
@@ -131,9 +135,10 @@ pub(super) fn noise_floor() -> Queue {
 }
 
 /// The queues that can spin, with a `Producer` for ringlog.
-pub(super) fn spinning() -> [Queue; 5] {
+pub(super) fn spinning() -> [Queue; 6] {
     [
         ringlog(Options::SPINNING),
+        disruptor(queues::disruptor::single, Wait::Busy),
         disruptor(queues::disruptor::single, Wait::Spin),
         rtrb(Wait::Spin),
         photon_ring(Wait::Spin, false),

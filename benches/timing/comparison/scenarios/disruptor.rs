@@ -1,28 +1,29 @@
 //! ringlog against the `disruptor` crate.
 //!
-//! The *stock* disruptor spins, as its users write it. That is not always its best setting, because it
-//! slows the other thread down. So it also runs with other ways to wait and with a hand-written pause,
-//! and the best of those is the *tuned* one. Its readers always take batches, and are the peer of both
-//! kinds of handler.
+//! The *stock* disruptor waits with the crate's own `BusySpin`, as its users write it. That is not its best
+//! setting, because it slows the other thread down. So it also runs with a spin-loop hint, with other ways
+//! to wait and with a hand-written pause, and the best of all is the *tuned* one. Its readers always take
+//! batches, and are the peer of both kinds of handler.
 
 use std::time::Duration;
 
 use ringlog::config::WaitStrategy;
+use ringlog_benches::workload::Receive;
 
 use super::common::{
-    BATCH_HANDLER, DISRUPTOR, P50, PRODUCER, ROUND_TRIP, THROUGHPUT, TOPIC, Topology, against,
-    both_handlers, compare_both_handlers, crossbeam, disruptor, named, photon_ring, ringlog, rtrb,
-    spinning, with_batch_handler,
+    BATCH_HANDLER, DISRUPTOR, FOR_EACH, P50, PRODUCER, PULL, ROUND_TRIP, STOCK, THROUGHPUT, TOPIC,
+    Topology, against, both_handlers, compare_both_handlers, crossbeam, disruptor, named,
+    photon_ring, ringlog, rtrb, spinning, with_batch_handler,
 };
 use crate::runner::harness::Placement::Unpinned;
 use crate::runner::harness::{Receivers, Setup, Traffic};
+use crate::runner::message::WithDestructor;
 use crate::runner::queues::disruptor::{self as peer, multi, single};
-use crate::runner::queues::ringlog::{Options, Publish};
+use crate::runner::queues::ringlog::{Options, Publish, by_producer};
 use crate::runner::queues::{self, Wait};
-use crate::scenario::Metric::{Percentile, Time};
-use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::scenario::Metric::{self, Percentile, Time};
+use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 
-const STOCK: &[&str] = &["disruptor, spinning"];
 const BUSY_SPIN: &str = "ringlog, BusySpin";
 const IN_PLACE: &str = "ringlog, in place";
 
@@ -43,8 +44,9 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
         ),
         three_readers("Diamond of 3 stages", Receivers::Diamond, peer::diamond),
         round_trip(),
+        round_trip_by_interface(),
+        round_trip_through_two_stages(),
         burst_and_reply(),
-        round_trip_through_topic(),
         one_way(),
         first_record(),
         one_publisher(),
@@ -59,8 +61,9 @@ pub(super) fn all(capacity: usize) -> Vec<Scenario> {
 }
 
 /// The disruptor's settings if each thread has a core.
-fn peers_on_own_cores(run: Topology) -> [Queue; 5] {
+fn peers_on_own_cores(run: Topology) -> [Queue; 6] {
     [
+        disruptor(run, Wait::Busy),
         disruptor(run, Wait::Spin),
         disruptor(run, Wait::Backoff),
         pausing("disruptor, pausing 1 µs", run, Wait::Spin, 1),
@@ -182,9 +185,11 @@ fn round_trip() -> Scenario {
         },
         spinning(),
         [
-            compare(P50, DISRUPTOR),
-            compare(Percentile(99.0), DISRUPTOR),
-            compare(Percentile(99.8), DISRUPTOR),
+            compare(P50, STOCK),
+            compare(P50, DISRUPTOR).at_most(1.05),
+            compare(Percentile(99.0), STOCK),
+            compare(Percentile(99.0), DISRUPTOR).at_most(1.1),
+            compare(Percentile(99.9), STOCK),
             compare(Percentile(99.9), DISRUPTOR),
             compare(Percentile(99.99), DISRUPTOR),
             compare(P50, &["rtrb", "photon-ring"]),
@@ -192,7 +197,96 @@ fn round_trip() -> Scenario {
     )
 }
 
+/// The peer is always the disruptor's single producer, with a payload that has no destructor.
+fn round_trip_by_interface() -> Scenario {
+    const DEFAULT_WAIT: &str = "ringlog, default wait";
+    const DESTRUCTOR: &str = "ringlog, destructor";
+    const THROUGH_TOPIC: &str = "ringlog, Topic";
+
+    let with_driver = |driver| {
+        ringlog(Options {
+            driver,
+            ..Options::SPINNING
+        })
+    };
+    let through_topic = Options {
+        publish: Publish::Topic,
+        ..Options::SPINNING
+    };
+    let with_destructor = |setup: &_| by_producer::<WithDestructor>(setup, Options::SPINNING);
+
+    let queues = [
+        named(DEFAULT_WAIT, PRODUCER),
+        Queue::new(DESTRUCTOR, with_destructor),
+        with_driver(Receive::ForEach),
+        disruptor(single, Wait::Busy),
+        disruptor(single, Wait::Spin),
+        with_driver(Receive::BatchHandler),
+        with_driver(Receive::Pull),
+        named(THROUGH_TOPIC, through_topic),
+    ];
+    let limits = [
+        (DEFAULT_WAIT, 1.05),
+        (DESTRUCTOR, 1.05),
+        (FOR_EACH, 1.05),
+        (BATCH_HANDLER, 1.15),
+        (PULL, 1.15),
+        (THROUGH_TOPIC, 1.2),
+    ];
+
+    let setup = Setup {
+        records: 40_000,
+        ..ROUND_TRIP
+    };
+    let comparisons = limits.map(|(ours, limit)| stock_and_tuned(P50, ours, limit));
+    Scenario {
+        comparisons: comparisons.into_iter().flatten().collect(),
+        ..scenario("Round trip", setup, queues, [])
+    }
+}
+
+/// Compares `ours` with the stock disruptor, and with the tuned one, whose ratio has a `limit`.
+fn stock_and_tuned(metric: Metric, ours: &'static str, limit: f64) -> [Comparison; 2] {
+    [
+        compare(metric, STOCK).of(ours),
+        compare(metric, DISRUPTOR).of(ours).at_most(limit),
+    ]
+}
+
+/// The second stage is on the thread that publishes, so that each thread has a core.
+fn round_trip_through_two_stages() -> Scenario {
+    let ours =
+        |name, options| Queue::new(name, move |setup| queues::ringlog::chain(setup, 2, options));
+    let chain: Topology = |setup, options| peer::chain(setup, 2, options);
+
+    let [to_stock, to_tuned] = stock_and_tuned(P50, BUSY_SPIN, 1.1);
+    scenario(
+        "Round trip through two stages",
+        Setup {
+            traffic: Traffic::ThroughStages,
+            records: 80_000,
+            ..ROUND_TRIP
+        },
+        [
+            ours("ringlog", PRODUCER),
+            ours(BUSY_SPIN, Options::SPINNING),
+            disruptor(chain, Wait::Spin),
+            disruptor(chain, Wait::Busy),
+        ],
+        [
+            to_stock,
+            to_tuned,
+            compare(Percentile(99.0), STOCK).of(BUSY_SPIN),
+            compare(Percentile(99.0), DISRUPTOR).of(BUSY_SPIN),
+            compare(P50, STOCK),
+            compare(P50, DISRUPTOR),
+        ],
+    )
+}
+
 fn burst_and_reply() -> Scenario {
+    let [to_stock, to_tuned] = stock_and_tuned(P50, BUSY_SPIN, 1.2);
+
     scenario(
         "Eight records and a reply",
         Setup {
@@ -204,31 +298,9 @@ fn burst_and_reply() -> Scenario {
             ringlog(PRODUCER),
             named(BUSY_SPIN, Options::SPINNING),
             disruptor(single, Wait::Spin),
+            disruptor(single, Wait::Busy),
         ],
-        [compare(P50, STOCK), compare(P50, STOCK).of(BUSY_SPIN)],
-    )
-}
-
-/// The peer is the disruptor's single producer, although a `Topic` allows several publishers.
-fn round_trip_through_topic() -> Scenario {
-    let options = Options {
-        publish: Publish::Topic,
-        ..Options::SPINNING
-    };
-
-    scenario(
-        "Round trip through Topic, spinning",
-        Setup {
-            records: 80_000,
-            ..ROUND_TRIP
-        },
-        [ringlog(options), disruptor(single, Wait::Spin)],
-        [
-            compare(P50, DISRUPTOR),
-            compare(Percentile(99.0), DISRUPTOR),
-            compare(Percentile(99.8), DISRUPTOR),
-            compare(Percentile(99.9), DISRUPTOR),
-        ],
+        [to_stock, to_tuned, compare(P50, DISRUPTOR)],
     )
 }
 
@@ -242,7 +314,8 @@ fn one_way() -> Scenario {
         },
         spinning(),
         [
-            compare(P50, DISRUPTOR),
+            compare(P50, STOCK),
+            compare(P50, DISRUPTOR).at_most(1.0),
             compare(Percentile(99.0), DISRUPTOR),
         ],
     )

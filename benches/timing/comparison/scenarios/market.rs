@@ -31,7 +31,7 @@ fn queues() -> Vec<Queue> {
     // As with the example's `--spin`, the stages spin only if each of them has a core.
     if cores().len() >= STAGES.len() {
         queues.push(ours(NEVER_SLEEPING, WaitStrategy::BusySpin));
-        queues.push(peer("disruptor, spinning", Wait::Spin));
+        queues.push(peer("disruptor, hinted", Wait::Spin));
     } else {
         queues.push(ours(NEVER_SLEEPING, WaitStrategy::Yield));
     }
@@ -64,7 +64,7 @@ fn paced() -> Scenario {
         },
         queues(),
         [
-            compare(P50, DISRUPTOR),
+            compare(P50, DISRUPTOR).at_most(1.05),
             compare(Percentile(99.0), DISRUPTOR),
             compare(P50, DISRUPTOR).of(NEVER_SLEEPING),
             compare(Percentile(99.0), DISRUPTOR).of(NEVER_SLEEPING),

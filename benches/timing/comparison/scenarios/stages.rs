@@ -3,16 +3,20 @@
 
 use std::time::Duration;
 
-use super::common::{CROSSBEAM, DISRUPTOR, P50, UNPINNED};
+use ringlog::config::WaitStrategy;
+
+use super::common::{CROSSBEAM, DISRUPTOR, P50, PRODUCER, Topology, UNPINNED, disruptor};
 use super::disruptor::peers_on_shared_cores;
 use crate::runner::harness::{Setup, Traffic};
-use crate::runner::queues;
+use crate::runner::queues::ringlog::Options;
+use crate::runner::queues::{self, Wait};
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 
 pub(super) fn all() -> Vec<Scenario> {
     vec![
         full_speed(),
+        round_trip(),
         paced(3, None),
         paced(10, Some(1.3)),
         slow_journal("50,000", Duration::from_micros(20), 15_000),
@@ -23,7 +27,7 @@ pub(super) fn all() -> Vec<Scenario> {
 fn ringlog_and_channels(stages: u64) -> Vec<Queue> {
     vec![
         Queue::new("ringlog", move |setup| {
-            queues::ringlog::chain(setup, stages)
+            queues::ringlog::chain(setup, stages, PRODUCER)
         }),
         Queue::new("crossbeam-channel each", move |setup| {
             queues::crossbeam::chain(setup, stages)
@@ -32,8 +36,19 @@ fn ringlog_and_channels(stages: u64) -> Vec<Queue> {
 }
 
 fn full_speed() -> Scenario {
+    const NEVER_SLEEPING: &str = "ringlog, never sleeping";
+
+    let yielding = Options {
+        wait: WaitStrategy::Yield,
+        ..PRODUCER
+    };
     let mut queues = ringlog_and_channels(2);
-    queues.extend(peers_on_shared_cores(queues::disruptor::chain_of_2));
+    queues.push(Queue::new(NEVER_SLEEPING, move |setup| {
+        queues::ringlog::chain(setup, 2, yielding)
+    }));
+    queues.extend(peers_on_shared_cores(|setup, options| {
+        queues::disruptor::chain(setup, 2, options)
+    }));
 
     scenario(
         "Single producer, one stage changes a record, the next reads it",
@@ -42,7 +57,33 @@ fn full_speed() -> Scenario {
             ..UNPINNED
         },
         queues,
-        [compare(Time, CROSSBEAM), compare(Time, DISRUPTOR)],
+        [
+            compare(Time, CROSSBEAM),
+            compare(Time, DISRUPTOR).at_most(1.2),
+            compare(Time, DISRUPTOR).of(NEVER_SLEEPING),
+        ],
+    )
+}
+
+/// The last stage is on the thread that publishes, so there are three threads.
+fn round_trip() -> Scenario {
+    let chain: Topology = |setup, options| queues::disruptor::chain(setup, 3, options);
+
+    let mut queues = ringlog_and_channels(3);
+    queues.extend([Wait::Yield, Wait::Backoff].map(|wait| disruptor(chain, wait)));
+
+    scenario(
+        "Round trip through three stages",
+        Setup {
+            traffic: Traffic::ThroughStages,
+            records: 20_000,
+            ..UNPINNED
+        },
+        queues,
+        [
+            compare(P50, CROSSBEAM),
+            compare(P50, DISRUPTOR).at_most(1.2),
+        ],
     )
 }
 
