@@ -23,7 +23,8 @@ const PARTITION: u32 = 0;
 /// The next slots of a topic, from [`Producer::reserve_batch`](crate::Producer::reserve_batch). It
 /// dereferences to their old values.
 ///
-/// **Dropping it publishes nothing**, so filling the slots can fail or panic.
+/// **Dropping it publishes nothing**, so filling the slots can fail or panic. If you fill only some of them,
+/// call [`truncate`](Self::truncate), or the others are published with their old values.
 #[must_use = "nothing is published until `publish` is called"]
 pub struct ReservedBatch<'a, T> {
     /// The slots, or only the writer if the batch is in `spares`.
@@ -35,6 +36,35 @@ pub struct ReservedBatch<'a, T> {
 }
 
 impl<T: 'static> ReservedBatch<'_, T> {
+    /// Shortens the batch to its first `len` values. This does nothing if it has no more than that.
+    ///
+    /// The other values are neither published nor dropped, and a later batch reuses them. This never blocks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let (bytes, mut producer) = broker.create_single_producer("bytes", TopicConfig::new().factory(|| 0))?;
+    /// let mut consumer = bytes.consumer(GroupConfig::earliest())?;
+    /// let mut socket = &b"short"[..];
+    ///
+    /// let mut batch = producer.reserve_batch(32)?;
+    /// let len = std::io::Read::read(&mut socket, &mut batch)?;
+    /// batch.truncate(len);
+    /// batch.publish()?;
+    ///
+    /// let received = consumer.recv(32)?;
+    /// assert_eq!(received.len(), 5);
+    /// # received.ack()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[inline]
+    pub fn truncate(&mut self, len: usize) {
+        self.len = self.len.min(len);
+    }
+
     /// Publishes all values in order, as [`Topic::publish_batch`](crate::Topic::publish_batch) does.
     /// It blocks while the topic is full. On a durable topic, it also
     /// [waits for the disk](crate::Topic#waiting-for-the-disk).
@@ -71,7 +101,7 @@ impl<T> Deref for ReservedBatch<'_, T> {
     #[inline]
     fn deref(&self) -> &[T] {
         match &self.slots {
-            Ok(slots) => slots.get(),
+            Ok(slots) => &slots.get()[..self.len],
             Err(_) => &self.spares[..self.len],
         }
     }
@@ -81,7 +111,7 @@ impl<T> DerefMut for ReservedBatch<'_, T> {
     #[inline]
     fn deref_mut(&mut self) -> &mut [T] {
         match &mut self.slots {
-            Ok(slots) => slots.values(),
+            Ok(slots) => &mut slots.values()[..self.len],
             Err(_) => &mut self.spares[..self.len],
         }
     }

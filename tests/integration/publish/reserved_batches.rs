@@ -68,6 +68,46 @@ fn batches_of_any_length_arrive_whole_and_in_order_between_single_records() -> T
 }
 
 #[test]
+fn truncated_batch_publishes_only_its_first_values() -> TestResult {
+    for reserved in LENGTHS {
+        let broker = Broker::new();
+        let (topic, mut producer) = broker.create_single_producer("t", config(2048))?;
+        let mut consumer = topic.consumer(GroupConfig::earliest())?;
+
+        // This laps the ring, so that the slots have the values of earlier records.
+        let mut end = 0;
+        for limit in [0, 1, reserved / 2, reserved, reserved + 1, 1000].repeat(20) {
+            let values = texts(end..end + limit.min(reserved));
+
+            let mut batch = producer.reserve_batch(reserved as usize)?;
+            batch.truncate(limit as usize);
+            batch.clone_from_slice(&values);
+            batch.publish()?;
+
+            assert_eq!(consume(&mut consumer), values);
+            end += values.len() as u64;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn failed_publish_of_a_truncated_batch_returns_only_its_values() -> TestResult {
+    for reserved in [3, 1500] {
+        let broker = Broker::new();
+        let (topic, mut producer) = broker.create_single_producer("t", config(8))?;
+
+        let mut batch = producer.reserve_batch(reserved)?;
+        batch[..2].clone_from_slice(&texts(0..2));
+        batch.truncate(2);
+        topic.finish();
+
+        assert_eq!(batch.publish().unwrap_err().value, texts(0..2));
+    }
+    Ok(())
+}
+
+#[test]
 fn drop_or_panic_publishes_nothing() -> TestResult {
     for len in LENGTHS {
         let broker = Broker::new();
