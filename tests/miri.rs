@@ -354,6 +354,35 @@ fn stage_reads_the_records_that_a_handler_has_finished() -> TestResult {
     Ok(())
 }
 
+/// The spinning member finds its slot, and announces it, before each record exists.
+#[test]
+fn member_watches_for_records_that_another_thread_publishes() -> TestResult {
+    let broker = Broker::new();
+    let (topic, mut producer) = broker.create_single_producer("t", config(4))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let consumer = group.consumer(MemberConfig::new("m").wait_strategy(WaitStrategy::BusySpin))?;
+
+    let mut values = Vec::new();
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            for value in 0..6 {
+                producer.publish(Box::new(value)).unwrap();
+                while group.lag().unwrap() > 0 {
+                    thread::yield_now();
+                }
+            }
+        });
+
+        consumer.for_each(|record| {
+            values.push(**record);
+            Ok(())
+        })
+    })?;
+
+    assert_eq!(values, [0, 1, 2, 3, 4, 5]);
+    Ok(())
+}
+
 #[test]
 fn delayed_record_is_published_or_taken() -> TestResult {
     let simulator = Simulator::new(0);

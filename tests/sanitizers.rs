@@ -22,6 +22,7 @@ mod integration {
         mod large_batches;
         mod runs;
         mod table;
+        mod watching;
     }
 
     mod retention {
