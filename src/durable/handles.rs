@@ -12,6 +12,8 @@ use crate::broker::handle::Broker;
 use crate::broker::topic::Topic;
 use crate::config::BrokerConfig;
 use crate::error::Error;
+#[cfg(feature = "async")]
+use crate::executor::budget;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::position::Position;
 
@@ -203,6 +205,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     #[cfg(feature = "async")]
     pub async fn confirm_async(&self, position: Position) -> Result<(), Error> {
+        budget::spend().await;
         self.confirm_in(Mode::Suspend, position, Duration::MAX)
             .await
     }
@@ -219,6 +222,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Dropping the future only ends the wait.
     #[cfg(feature = "async")]
     pub async fn flush_async(&self) -> Result<(), Error> {
+        budget::spend().await;
         self.flush_in(Mode::Suspend).await
     }
 

@@ -5,7 +5,7 @@ use std::{error, fmt};
 use super::control::Error;
 use super::publish::{PublishError, PublishErrorKind, UnconfirmedReason};
 
-/// An error from [`AnyTopic::publish_confirmed`](crate::AnyTopic::publish_confirmed).
+/// An error from [`AnyTopic::publish_confirmed`](crate::AnyTopic::publish_confirmed), or from a sink.
 ///
 /// A handler can return it with `?`:
 ///

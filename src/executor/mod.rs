@@ -34,6 +34,8 @@
 
 mod affinity;
 mod alarm;
+#[cfg(feature = "async")]
+pub(crate) mod budget;
 mod clock;
 pub(crate) mod mode;
 mod offload;

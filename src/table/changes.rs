@@ -10,6 +10,8 @@ use std::{fmt, iter, mem};
 
 use super::state::State;
 use crate::error::RecvError;
+#[cfg(feature = "async")]
+use crate::executor::budget;
 use crate::wait::{Parker, Registration, Sleep};
 
 /// Receives the keys of a [`Table`](super::Table) that have changed, each with its newest value.
@@ -129,6 +131,8 @@ impl<K: Clone + Eq + Hash, T: Clone + Send + Sync + 'static> Changes<K, T> {
     /// ```
     #[cfg(feature = "async")]
     pub async fn recv_async(&mut self) -> Result<(K, T), RecvError> {
+        budget::spend().await;
+
         // A change that is already there needs no registration.
         if let Some(result) = self.check(None) {
             return result;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 use fastrand::Rng;
-use futures::FutureExt;
 use futures::executor::block_on;
+use futures::{FutureExt, StreamExt, stream};
 use ringlog::PublishErrorKind::{Storage, StorageThread, Unconfirmed};
 use ringlog::codec::{self, Codec, CodecError};
 use ringlog::error::{ConfirmError, StorageErrorKind, UnconfirmedReason};
@@ -58,6 +58,25 @@ fn publish_returns_a_complete_confirmation() {
             let position = tokio::task::unconstrained(confirmation).now_or_never();
             assert_eq!(position.unwrap()?, at(0, id));
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn forward_to_a_sink_returns_once_the_server_has_every_record() {
+    let server = Server::start();
+    run(async {
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed_and_waiting(1).capacity(8)).await?;
+
+        let events = events(0..100);
+        stream::iter(events.clone())
+            .map(Ok)
+            .forward(topic.into_sink())
+            .await?;
+
+        let client = Admin::connect(&server).await?;
+        assert_eq!(client.events(STREAM).await?, events);
         Ok(())
     });
 }

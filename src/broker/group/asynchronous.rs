@@ -4,6 +4,7 @@ use super::handle::Group;
 use crate::dead_letter::{DeadLetter, DeadLetterId};
 use crate::driver::record::Record;
 use crate::error::Error;
+use crate::executor::budget;
 use crate::executor::mode::Mode;
 use crate::policy::StartAt;
 use crate::stats::{GroupStats, RedriveReport};
@@ -41,6 +42,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Dropping the future has no effect on the group.
     pub async fn lag_async(&self) -> Result<u64, Error> {
+        budget::spend().await;
         self.lag_in(Mode::Suspend).await
     }
 
@@ -54,6 +56,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// If the future is dropped, the group may or may not have moved.
     pub async fn seek_async(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
+        budget::spend().await;
         self.seek_in(Mode::Suspend, partition, to).await
     }
 
@@ -67,6 +70,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// If the future is dropped, the group may have moved in some partitions.
     pub async fn seek_all_async(&self, to: StartAt) -> Result<(), Error> {
+        budget::spend().await;
         self.seek_all_in(Mode::Suspend, to).await
     }
 
@@ -83,6 +87,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         &self,
         visit: impl FnMut(Record<'_, T>),
     ) -> Result<(), Error> {
+        budget::spend().await;
         self.for_each_unacked_in(Mode::Suspend, visit).await
     }
 
@@ -100,6 +105,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         after: Option<DeadLetterId>,
         limit: usize,
     ) -> Result<Vec<DeadLetter<T>>, Error> {
+        budget::spend().await;
         self.dead_letters_in(Mode::Suspend, after, limit).await
     }
 
@@ -118,7 +124,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         ids: impl IntoIterator<Item = DeadLetterId>,
     ) -> impl Future<Output = Result<usize, Error>> + Send {
         // The future does not keep the iterator, which need not be `Send`.
-        self.delete_dead_letters_in(Mode::Suspend, Vec::from_iter(ids))
+        let ids = Vec::from_iter(ids);
+
+        async move {
+            budget::spend().await;
+            self.delete_dead_letters_in(Mode::Suspend, ids).await
+        }
     }
 
     /// Does what [`redrive`](Self::redrive) does without blocking the thread.
@@ -134,7 +145,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         &self,
         ids: impl IntoIterator<Item = DeadLetterId>,
     ) -> impl Future<Output = Result<RedriveReport, Error>> + Send {
-        self.redrive_in(Mode::Suspend, Vec::from_iter(ids))
+        let ids = Vec::from_iter(ids);
+
+        async move {
+            budget::spend().await;
+            self.redrive_in(Mode::Suspend, ids).await
+        }
     }
 
     /// Does what [`save_offsets`](Self::save_offsets) does without blocking the thread.
@@ -147,6 +163,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Dropping the future only ends the wait.
     pub async fn save_offsets_async(&self) -> Result<(), Error> {
+        budget::spend().await;
         self.save_offsets_in(Mode::Suspend).await
     }
 

@@ -2,6 +2,8 @@
 
 use super::handle::Group;
 use crate::error::Error;
+#[cfg(feature = "async")]
+use crate::executor::budget;
 use crate::executor::mode::{Mode, complete};
 use crate::position::Position;
 use crate::stats::Retry;
@@ -140,6 +142,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         from: u64,
         limit: usize,
     ) -> Result<Vec<Retry>, Error> {
+        budget::spend().await;
         self.retries_in(Mode::Suspend, partition, from, limit).await
     }
 
@@ -153,6 +156,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// If the future is dropped, the backoff may still end.
     pub async fn retry_now_async(&self, position: Position) -> Result<bool, Error> {
+        budget::spend().await;
         self.retry_now_in(Mode::Suspend, position).await
     }
 
@@ -166,6 +170,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// If the future is dropped, the record may still become a dead letter.
     pub async fn dead_letter_now_async(&self, position: Position) -> Result<bool, Error> {
+        budget::spend().await;
         self.dead_letter_now_in(Mode::Suspend, position).await
     }
 }

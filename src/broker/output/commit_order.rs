@@ -5,12 +5,14 @@
 //! remote partition each have an invariant for that.
 
 use super::graph::OutputEdge;
+use crate::executor::mode::Mode;
 use crate::group::GroupState;
 use crate::group::current::{HandlerKind, RunningHandler};
 
 /// Returns `true` if the caller publishes for one group only, and that group's commit is stored
 /// after the record. `shares_storage` tells whether a group commits to the record's storage.
 pub(crate) fn commit_follows_record(
+    mode: Mode,
     output: Option<&OutputEdge>,
     handler: Option<&RunningHandler>,
     shares_storage: fn(&GroupState) -> bool,
@@ -21,7 +23,12 @@ pub(crate) fn commit_follows_record(
     }
 
     let Some(output) = output else {
-        return handler.is_some_and(|handler| shares_storage(&handler.group));
+        // A blocking handler that drives a runtime also polls tasks which have nothing to do with it.
+        let is_caller = |it: &&RunningHandler| mode == Mode::Block || it.kind == HandlerKind::Async;
+
+        return handler
+            .filter(is_caller)
+            .is_some_and(|handler| shares_storage(&handler.group));
     };
     let Some(group) = output.group.upgrade() else {
         return false;

@@ -164,7 +164,7 @@ impl Publisher {
         let mut must_confirm = false;
         if self.is_durable {
             bytes = Some(self.encode(slot.value()).map_err(to_error)?);
-            must_confirm = self.must_confirm().map_err(to_error)?;
+            must_confirm = self.must_confirm(Mode::Block).map_err(to_error)?;
         }
 
         let log = &self.logs[partition as usize];

@@ -233,7 +233,7 @@ impl Publisher {
         &self,
         batch: &mut Filled<'_, T>,
     ) -> Result<(), PublishErrorKind> {
-        let must_confirm = batch.remaining() > 0 && self.must_confirm()?;
+        let must_confirm = batch.remaining() > 0 && self.must_confirm(Mode::Block)?;
         let log = &self.logs[PARTITION as usize];
 
         let mut last_offset = None;

@@ -11,6 +11,8 @@ use super::state::{DeadLetters, Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
 use crate::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::error::Error;
+#[cfg(feature = "async")]
+use crate::executor::budget;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::executor::offload;
 use crate::group::GroupState;
@@ -92,6 +94,7 @@ impl WildcardSubscription {
     pub async fn dead_letters_async(
         &self,
     ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+        budget::spend().await;
         self.dead_letters_in(Mode::Suspend).await
     }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::executor::block_on;
+use futures::{FutureExt, SinkExt};
 use ringlog::PublishErrorKind::{Cancelled, Full, Storage, StorageThread, Unconfirmed};
 use ringlog::codec::{CodecError, RawBytes};
 use ringlog::config::{BrokerConfig, MemberConfig};
@@ -593,6 +593,65 @@ fn only_a_publish_that_precedes_a_stored_commit_skips_the_wait() -> TestResult {
             ("destructor", true),
         ];
         assert_eq!(Vec::from_iter(log.try_iter()), expected, "{name}");
+    }
+    Ok(())
+}
+
+/// A handler that calls `block_on` of a shared runtime also polls the publishes of other tasks.
+#[test]
+fn async_publish_under_a_blocking_handler_waits_unless_it_uses_the_output() -> TestResult {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let input = simulator.broker().create_topic("input", durable())?;
+    let topic = simulator.broker().create_topic("t", durable())?;
+    let group = input.group("g", GroupConfig::earliest())?;
+    let output = group.output(&topic)?;
+
+    let (sender, waits) = mpsc::channel();
+    group.subscribe("m", move |_| {
+        let forms = [&topic, &output].map(|topic| {
+            [
+                topic.publish_async(7).now_or_never().is_none(),
+                topic
+                    .publish_batch_async(&mut vec![7])
+                    .now_or_never()
+                    .is_none(),
+                topic
+                    .publish_at_async(7, Timestamp::ZERO)
+                    .now_or_never()
+                    .is_none(),
+            ]
+        });
+        Ok(sender.send(forms)?)
+    })?;
+
+    input.publish(0)?;
+    simulator.run_until_idle();
+    assert_eq!(waits.try_recv(), Ok([[true; 3], [false; 3]]));
+    Ok(())
+}
+
+#[test]
+fn flush_of_a_sink_waits_for_the_disk() -> TestResult {
+    for has_producer in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let mut sink = match has_producer {
+            false => simulator.broker().create_topic("t", durable())?.into_sink(),
+            true => simulator
+                .broker()
+                .create_single_producer("t", durable())?
+                .1
+                .into_sink(),
+        };
+
+        for value in 0..3 {
+            sink.feed(value).now_or_never().unwrap()?;
+        }
+        assert!(sink.flush().now_or_never().is_none());
+
+        simulator.run_until_idle();
+        sink.flush().now_or_never().unwrap()?;
+        assert_eq!(after_power_failure(&disk), [0, 1, 2]);
     }
     Ok(())
 }

@@ -10,3 +10,4 @@ mod subscriptions;
 mod threads;
 mod wakeups;
 mod wildcards;
+mod yielding;

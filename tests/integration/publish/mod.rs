@@ -11,3 +11,4 @@ mod prepared;
 mod reserved_batches;
 mod routing;
 mod single_producer;
+mod sink;

@@ -70,7 +70,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("select", &["wait", "driver"]),
     ("table", &["wait", "executor", "driver", "config", "broker"]),
-    ("dedup", &[]),
+    ("dedup", &["executor"]),
     (
         "durable",
         &[
@@ -83,6 +83,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ring", "wait", "log", "executor", "group", "backend", "config", "broker",
         ],
     ),
+    ("sink", &["executor", "broker", "jetstream"]),
     (
         "admin",
         &[
