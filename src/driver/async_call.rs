@@ -45,7 +45,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     /// Passes a clone of a record of the `reader`'s batch to `handler`, and keeps the future that
     /// it returns. The call ends here if either of those steps panics.
     ///
-    /// `handler` is `&mut impl FnMut` so that it can be inlined; see `Batch::handle_in_runs`.
+    /// `handler` is `&mut impl FnMut` so that it can be inlined; see `Runs::handle`.
     #[inline]
     pub(super) fn begin<T: Clone + 'static>(
         &mut self,

@@ -4,7 +4,7 @@
 use std::ops::{ControlFlow, Range};
 
 use super::record::Record;
-use crate::delivery::cursor::{Cursor, FastBatch, MemberState};
+use crate::delivery::cursor::{Cursor, FastPath, MemberState};
 use crate::group::{Action, GroupState};
 use crate::log::Log;
 use crate::position::Position;
@@ -14,7 +14,7 @@ use crate::wait::WaitList;
 /// All that a member needs for its runs. A [watch](super::watch) loads it before there is a record.
 #[derive(Clone, Copy)]
 pub(super) struct Runs<'a> {
-    pub(super) fast_path: FastBatch<'a>,
+    pub(super) fast_path: FastPath<'a>,
     waiters: &'a WaitList,
     stages: &'a WaitList,
     topic: &'a str,
@@ -40,7 +40,7 @@ impl<'a> Runs<'a> {
         member: &MemberState,
     ) -> Self {
         Self {
-            fast_path: cursor.fast_batch(),
+            fast_path: cursor.fast_path(),
             waiters: log.commit_waiters(),
             stages: cursor.stage_waiters(),
             topic: &group.topic.name,

@@ -38,26 +38,40 @@ pub struct ReservedBatch<'a, T> {
 impl<T: 'static> ReservedBatch<'_, T> {
     /// Shortens the batch to its first `len` values. This does nothing if it has no more than that.
     ///
-    /// The other values are neither published nor dropped, and a later batch reuses them. This never blocks.
+    /// The other values are not published, and this never blocks. **The next batch can have different values**, so
+    /// keep the start of a message whose rest has yet to arrive in a buffer of your own.
     ///
     /// # Examples
     ///
     /// ```
+    /// use std::io::Read;
+    ///
     /// use ringlog::{Broker, GroupConfig, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let (bytes, mut producer) = broker.create_single_producer("bytes", TopicConfig::new().factory(|| 0))?;
-    /// let mut consumer = bytes.consumer(GroupConfig::earliest())?;
-    /// let mut socket = &b"short"[..];
+    /// let config = TopicConfig::new().factory(|| [0_u8; 4]);
+    /// let (messages, mut producer) = broker.create_single_producer("messages", config)?;
+    /// let reader = messages.group("reader", GroupConfig::earliest())?;
     ///
-    /// let mut batch = producer.reserve_batch(32)?;
-    /// let len = std::io::Read::read(&mut socket, &mut batch)?;
-    /// batch.truncate(len);
-    /// batch.publish()?;
+    /// // The first read ends in the middle of the second message.
+    /// let mut socket = b"one.tw".chain(&b"o."[..]);
+    /// let mut partial = Vec::new();
     ///
-    /// let received = consumer.recv(32)?;
-    /// assert_eq!(received.len(), 5);
-    /// # received.ack()?;
+    /// loop {
+    ///     let mut batch = producer.reserve_batch(32)?;
+    ///     let bytes = batch.as_flattened_mut();
+    ///
+    ///     bytes[..partial.len()].copy_from_slice(&partial);
+    ///     let len = match socket.read(&mut bytes[partial.len()..])? {
+    ///         0 => break,
+    ///         count => partial.len() + count,
+    ///     };
+    ///     bytes[len - len % 4..len].clone_into(&mut partial);
+    ///
+    ///     batch.truncate(len / 4);
+    ///     batch.publish()?;
+    /// }
+    /// assert_eq!(reader.lag()?, 2);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[inline]

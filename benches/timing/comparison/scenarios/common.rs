@@ -18,6 +18,7 @@ pub(super) const STOCK: &[&str] = &["disruptor, stock"];
 pub(super) const CROSSBEAM: &[&str] = &["crossbeam-channel"];
 pub(super) const TOKIO: &[&str] = &["tokio"];
 pub(super) const FOR_EACH: &str = "ringlog, for_each";
+pub(super) const NEVER_SLEEPING: &str = "ringlog, never sleeping";
 pub(super) const PULL: &str = "ringlog, recv + ack";
 pub(super) const PUBLISH_BATCH: &str = "ringlog, publish_batch";
 pub(super) const BATCH_HANDLER: &str = "ringlog, batch handler";

@@ -309,10 +309,7 @@ fn streams_on_two_workers() -> Scenario {
             streams("ringlog", Scheduler::MultiThread),
             streams(ONE_THREAD, Scheduler::CurrentThread),
         ],
-        [Comparison {
-            limit: Some(1.0),
-            ..compare(Time, &[ONE_THREAD])
-        }],
+        [compare(Time, &[ONE_THREAD]).at_most(1.0)],
     )
 }
 

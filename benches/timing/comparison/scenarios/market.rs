@@ -5,14 +5,12 @@ use std::time::Duration;
 use market::STAGES;
 use ringlog::config::WaitStrategy;
 
-use super::common::{DISRUPTOR, P50, UNPINNED};
+use super::common::{DISRUPTOR, NEVER_SLEEPING, P50, UNPINNED};
 use crate::pipeline;
 use crate::runner::harness::{Setup, Traffic, cores};
 use crate::runner::queues::Wait;
 use crate::scenario::Metric::{Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
-
-const NEVER_SLEEPING: &str = "ringlog, never sleeping";
 
 pub(super) fn all() -> Vec<Scenario> {
     vec![full_speed(), paced()]

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use ringlog::config::WaitStrategy;
 
-use super::common::{CROSSBEAM, DISRUPTOR, P50, PRODUCER, Topology, UNPINNED, disruptor};
+use super::common::{
+    CROSSBEAM, DISRUPTOR, NEVER_SLEEPING, P50, PRODUCER, Topology, UNPINNED, disruptor,
+};
 use super::disruptor::peers_on_shared_cores;
 use crate::runner::harness::{Setup, Traffic};
 use crate::runner::queues::ringlog::Options;
@@ -36,8 +38,6 @@ fn ringlog_and_channels(stages: u64) -> Vec<Queue> {
 }
 
 fn full_speed() -> Scenario {
-    const NEVER_SLEEPING: &str = "ringlog, never sleeping";
-
     let yielding = Options {
         wait: WaitStrategy::Yield,
         ..PRODUCER
@@ -116,10 +116,7 @@ fn slow_journal(rate: &str, period: Duration, records: u64) -> Scenario {
             queues::crossbeam::slow_journal(setup, period)
         }),
     ];
-    let engine_cpu = Comparison {
-        limit: Some(2.5),
-        ..compare(Cpu, CROSSBEAM)
-    };
+    let engine_cpu = compare(Cpu, CROSSBEAM).at_most(2.5);
 
     scenario(
         format!("Slow journal at {rate} records/s (engine's CPU, pricer's latency)"),

@@ -8,27 +8,27 @@ use super::records::Records;
 
 /// A [`Reader`](super::Reader) that has done all that it can do before the record at an offset exists. It
 /// has pinned the page, has announced the rest of that page, and has found the slot.
-pub(crate) struct Follower<'a, T> {
+pub(crate) struct Poller<'a, T> {
     page: &'a Page,
     /// The records that the last poll has found.
     found: Records<'a, T>,
-    reader: Borrow<'a>,
+    reader: ReaderFields<'a>,
 }
 
 /// The fields of a reader that describe its borrow.
-pub(super) struct Borrow<'a> {
+pub(super) struct ReaderFields<'a> {
     pub(super) borrowed: &'a mut Range<u64>,
     pub(super) seen_end: &'a mut u64,
     pub(super) hazard: Option<&'a mut Hazard>,
 }
 
-impl<'a, T> Follower<'a, T> {
+impl<'a, T> Poller<'a, T> {
     /// # Safety
     ///
     /// `T` must be the page's payload type, and `offset` must be on the page. The page must be pinned during
     /// `'a`. On an eager-drop ring, the hazard must protect all of its records from `offset` on.
     #[inline]
-    pub(super) unsafe fn new(page: &'a Page, offset: u64, reader: Borrow<'a>) -> Self {
+    pub(super) unsafe fn new(page: &'a Page, offset: u64, reader: ReaderFields<'a>) -> Self {
         Self {
             page,
             // SAFETY: The range is empty.
