@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use super::handler::{action_for, call, poll_call, span_for_record};
 use super::owned_record::OwnedRecord;
@@ -142,42 +142,43 @@ impl<Fut> AsyncCall<Fut> {
     }
 }
 
-/// A call that can outlive the batch of its record, because it has a receipt while it waits.
+/// A place for one call at a time. The call can outlive the batch of its record, because it has a
+/// receipt while it waits.
 pub(super) struct CallSlot<Fut> {
     pub(super) call: AsyncCall<Fut>,
+    pub(super) waker: Waker,
     receipt: Option<Receipt>,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(waker: Waker) -> Self {
         Self {
             call: AsyncCall::new(),
+            waker,
             receipt: None,
         }
     }
 
     /// Keeps the receipt of a call that has begun. The slot must then be polled until it is ready.
+    #[inline]
     pub(super) fn wait_with(&mut self, receipt: Receipt) {
-        debug_assert!(self.call.future.is_some() && !self.is_waiting());
+        debug_assert!(self.call.future.is_some() && self.receipt.is_none());
         self.receipt = Some(receipt);
     }
 
-    /// Returns `true` from [`wait_with`](Self::wait_with) until the call ends.
-    pub(super) fn is_waiting(&self) -> bool {
-        self.receipt.is_some()
-    }
-}
+    /// Polls the call, if there is one. If it ends, this settles its record and returns the partition.
+    #[inline]
+    pub(super) fn poll(&mut self) -> Option<u32> {
+        let receipt = self.receipt.as_ref()?;
+        let cx = &mut Context::from_waker(&self.waker);
+        let Poll::Ready(end) = self.call.poll(receipt.call_id(), receipt.group(), cx) else {
+            return None;
+        };
 
-impl<Fut: Future<Output = Result<(), Failure>>> Future for CallSlot<Fut> {
-    type Output = (Receipt, CallEnd);
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, receipt } = &mut *self;
-
-        let held = receipt.as_ref().expect("the call is waiting");
-        let end = ready!(call.poll(held.call_id(), held.group(), cx));
-
-        Poll::Ready((receipt.take().expect("the call was waiting"), end))
+        let partition = receipt.partition();
+        end.settle(receipt);
+        self.receipt = None;
+        Some(partition)
     }
 }
 
@@ -236,8 +237,12 @@ pub(super) enum CallEnd {
 }
 
 impl CallEnd {
+    #[inline(always)]
     pub(super) fn settle(self, receipt: &Receipt) {
         match self {
+            Self::Returned(Ok(())) => {
+                let _ = receipt.settle_rest(Action::Ack);
+            }
             Self::Returned(result) => {
                 settle(receipt, result);
             }
