@@ -25,15 +25,15 @@ pub(crate) fn scenarios() -> &'static [Scenario] {
 }
 
 const DEFAULT_FEATURES: &[Scenario] = &[
-    Scenario::new("Producer::publish", 45.9, publish::trades_by_producer),
+    Scenario::new("Producer::publish", 51.2, publish::trades_by_producer),
     Scenario::new("Producer::reserve", 49.7, publish::trades_in_reserved_slots),
     Scenario::new("Topic::publish", 97.5, publish::trades),
     Scenario::new("Topic::publish, u64 key", 151.0, publish::arrays_with_keys),
     Scenario::new("publish_batch of 64", 23.5, publish::batches),
-    Scenario::new("partition order, handler, 1 available", 278.0, |broker| {
+    Scenario::new("partition order, handler, 1 available", 262.0, |broker| {
         receive::handler(broker, Partition, 1)
     }),
-    Scenario::new("partition order, handler, 64 available", 27.1, |broker| {
+    Scenario::new("partition order, handler, 64 available", 27.8, |broker| {
         receive::handler(broker, Partition, 64)
     }),
     Scenario::new("partition order, after finish", 142.0, |broker| {
@@ -54,7 +54,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("key order, handler, 64 available", 259.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
-    Scenario::new("handler with a lease", 305.0, receive::handler_with_lease),
+    Scenario::new("handler with a lease", 289.0, receive::handler_with_lease),
     Scenario::new("shared order, handler, prefetch of 64", 154.0, |broker| {
         receive::handler_with_prefetch(broker, Shared)
     }),
@@ -73,7 +73,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("key order, batch of 64", 231.0, |broker| {
         receive::consumer(broker, Key, 64)
     }),
-    Scenario::new("backlog, subscribe, empty", 24.0, |broker| {
+    Scenario::new("backlog, subscribe, empty", 25.0, |broker| {
         backlog::subscribe(broker, handlers::empty())
     }),
     Scenario::new("backlog, subscribe, prices", 50.9, |broker| {
@@ -188,10 +188,10 @@ const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("stream, boxed", 1490.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Stream, Box::new(7_u64))
     }),
-    Scenario::new("run(16), no destructor", 3720.0, |broker| {
+    Scenario::new("run(16), no destructor", 2550.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Run, 7_u64)
     }),
-    Scenario::new("run(16), destructor", 4360.0, |broker| {
+    Scenario::new("run(16), destructor", 3170.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Run, dropping::payload(7))
     }),
     Scenario::new(

@@ -13,8 +13,6 @@ use rustc_hash::FxHashMap;
 
 use crate::error::Failure;
 use crate::error::refusal::KeyInProgress;
-#[cfg(feature = "async")]
-use crate::executor::budget;
 use crate::sync::{Mutex, unwind};
 use crate::time::Timestamp;
 
@@ -264,7 +262,6 @@ impl<K: Hash + Eq> Deduplicator<K> {
     where
         Fut: Future<Output = Result<(), Failure>>,
     {
-        budget::spend().await;
         let Some(attempt) = self.begin(key)? else {
             return Ok(false);
         };

@@ -191,11 +191,13 @@ fn async_publisher_that_never_waits_yields_to_other_tasks() -> TestResult {
         ends.push(RECORDS);
 
         assert_eq!(topic.stats().partitions[0].end, RECORDS);
-        assert!(
-            ends.windows(2)
-                .all(|turn| (900..1100).contains(&(turn[1] - turn[0]))),
-            "{ends:?}"
-        );
+
+        // The first turn continues that of the loop before, and the last one ends with the records.
+        let turns = Vec::from_iter(ends.array_windows().map(|[start, end]| end - start));
+        let whole_turns = &turns[1..turns.len() - 1];
+
+        assert!(turns.iter().all(|&turn| turn < 1100), "{turns:?}");
+        assert!(whole_turns.iter().all(|&turn| turn >= 900), "{turns:?}");
     }
     Ok(())
 }

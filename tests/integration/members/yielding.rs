@@ -7,7 +7,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures::{FutureExt, SinkExt};
-use ringlog::dedup::Deduplicator;
 use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
@@ -153,11 +152,6 @@ fn calls_that_observe_or_control() -> TestResult {
     });
     check("done", async || {
         broker.wait_until_done_async(&ended).await.unwrap()
-    });
-
-    let seen = Deduplicator::new(10);
-    check("duplicate", async || {
-        _ = seen.run_async(0, async || Ok(())).await.unwrap()
     });
     Ok(())
 }

@@ -70,7 +70,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("select", &["wait", "driver"]),
     ("table", &["wait", "executor", "driver", "config", "broker"]),
-    ("dedup", &["executor"]),
+    ("dedup", &[]),
     (
         "durable",
         &[
