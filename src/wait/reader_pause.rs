@@ -42,6 +42,19 @@ trait Observer {
     fn log_end(&self) -> u64;
 }
 
+/// Spins for at least `duration`, and returns the time that this has taken.
+pub(crate) fn spin_for(duration: Duration) -> Duration {
+    let start = Instant::now();
+
+    loop {
+        spin_loop();
+        let elapsed = start.elapsed();
+        if elapsed >= duration {
+            return elapsed;
+        }
+    }
+}
+
 /// The real time, and a function that returns the end of the log.
 struct RealObserver<F>(F);
 
@@ -51,15 +64,7 @@ impl<F: Fn() -> u64> Observer for RealObserver<F> {
     }
 
     fn spin_for(&mut self, duration: Duration) -> Duration {
-        let start = Instant::now();
-
-        loop {
-            spin_loop();
-            let elapsed = start.elapsed();
-            if elapsed >= duration {
-                return elapsed;
-            }
-        }
+        spin_for(duration)
     }
 
     fn log_end(&self) -> u64 {
