@@ -53,10 +53,6 @@ pub struct PublishSink<T> {
 /// A publish or a flush, which gives the handle back when it ends.
 type Wait<T> = BoxFuture<'static, (Handle<T>, Result<(), ConfirmError<T>>)>;
 
-#[expect(
-    clippy::large_enum_variant,
-    reason = "it moves only when a value waits"
-)]
 enum Handle<T> {
     Topic(Topic<T>),
     Producer(Producer<T>),
