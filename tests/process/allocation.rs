@@ -306,7 +306,10 @@ fn run_and_a_stream_allocate_nothing_for_a_record() {
 
         let wait_once = |_| {
             let mut polls = [Poll::Pending, Poll::Ready(Ok(()))].into_iter();
-            std::future::poll_fn(move |_| polls.next().unwrap())
+            std::future::poll_fn(move |cx| {
+                cx.waker().wake_by_ref();
+                polls.next().unwrap()
+            })
         };
         let deliveries = stream.into_stream().map(Result::unwrap);
         let mut tasks = [
