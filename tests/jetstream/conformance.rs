@@ -1230,9 +1230,12 @@ fn close_delivers_accepted_records() {
             .consumer("m")?;
         let idle = tokio::spawn(async move { idle.recv_async(1).await.err() });
         for event in events(0..200) {
-            // The first poll publishes the record, and dropping the future only ends the wait.
-            let publish = tokio::task::unconstrained(topic.publish_confirmed_async(event));
-            publish.now_or_never().transpose()?;
+            // The first poll may yield. The second has published the record, so dropping the future
+            // only ends the wait.
+            let mut publish = tokio::task::unconstrained(topic.publish_confirmed_async(event));
+            (0..2)
+                .find_map(|_| (&mut publish).now_or_never())
+                .transpose()?;
         }
         assert_clean(fixture.broker.close_async().await);
         assert_once_in_key_order(&inbox.payloads(), 200);

@@ -93,8 +93,8 @@ pub trait AnyTopic<T>: Sealed + Send + Sync {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped while it waits for capacity, nothing is published and the value is
-    /// dropped with it. If it is dropped later, the record is still stored.
+    /// If the future is dropped while it yields to other tasks or waits for capacity, nothing is published
+    /// and the value is dropped with it. If it is dropped later, the record is still stored.
     #[cfg(feature = "async")]
     fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T>;
 

@@ -78,6 +78,23 @@ fn publishes() -> TestResult {
 }
 
 #[test]
+fn first_poll_of_a_delayed_publish_adds_its_record() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().delay_capacity(CALLS);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+
+    for value in 0..CALLS {
+        let publish = topic.publish_at_async(value, Timestamp::ZERO);
+        publish.now_or_never().transpose()?;
+    }
+
+    simulator.run_until_idle();
+    assert_eq!(group.stats().lag, CALLS as u64);
+    Ok(())
+}
+
+#[test]
 fn receives() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator
