@@ -56,7 +56,7 @@ impl<'a> Spinner<'a> {
         self.spin.strategy
     }
 
-    /// Begins to spin anew, because the caller has found what it was waiting for and has dealt with it.
+    /// Restarts the spin, because the caller has found what it was waiting for and has dealt with it.
     #[inline]
     pub(crate) fn begin_next_wait(&mut self) {
         self.spin.begin_next(self.history);
