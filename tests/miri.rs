@@ -6,6 +6,7 @@
 use std::thread;
 use std::time::Duration;
 
+use futures::FutureExt;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::durable::StorageConfig;
 use ringlog::executor::Pool;
@@ -68,6 +69,36 @@ fn receipt_rejects_a_copied_record() -> TestResult {
         group.dead_letters(None, usize::MAX).unwrap()[0].payload(),
         Some(&Box::new(0))
     );
+    Ok(())
+}
+
+/// The records come from the ring and from copies, and are the last owners of both.
+#[test]
+fn lent_records_outlive_their_slots_and_their_broker() -> TestResult {
+    for retention in [None, Some(RetentionPolicy::Recent)] {
+        let simulator = Simulator::new(0);
+        let config = retention
+            .into_iter()
+            .fold(config(2), TopicConfig::retention);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let lossy = GroupConfig::latest().overflow(Overflow::DropNewest(1));
+        let consumer = topic.consumer(lossy)?;
+
+        let mut records = Vec::new();
+        let mut run = Box::pin(consumer.run(1, |record| {
+            records.push(record);
+            async { Ok(()) }
+        }));
+
+        for values in [0..1, 1..8, 8..9] {
+            publish(&topic, values)?;
+            assert!(run.as_mut().now_or_never().is_none());
+        }
+        drop((run, topic, simulator));
+
+        let read = move || Vec::from_iter(records.into_iter().map(|record| **record));
+        assert_eq!(thread::spawn(read).join().unwrap(), [0, 1, 8]);
+    }
     Ok(())
 }
 

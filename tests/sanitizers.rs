@@ -20,6 +20,7 @@ mod integration {
 
     mod receive {
         mod large_batches;
+        mod lending;
         mod runs;
         mod table;
         mod watching;

@@ -24,6 +24,8 @@ mod growth;
 mod handlers;
 mod payload;
 mod publish;
+#[cfg(feature = "async")]
+mod queues;
 mod receive;
 mod rounds;
 mod scenario;

@@ -12,6 +12,8 @@ use ringlog::Overflow::{Block, DropNewest, DropOldest};
 
 #[cfg(feature = "async")]
 use crate::asynchronous;
+#[cfg(feature = "async")]
+use crate::queues::{self, Queue};
 use crate::scenario::Scenario;
 use crate::{backlog, dropping, growth, handlers, publish, receive};
 
@@ -194,6 +196,26 @@ const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("run(16), destructor", 3170.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Run, dropping::payload(7))
     }),
+    Scenario::new("queue, run(16)", 9000.0, |broker| {
+        queues::run(broker, Queue::Plain, 64)
+    }),
+    Scenario::new("queue, run(16), 1 available", 9000.0, |broker| {
+        queues::run(broker, Queue::Plain, 1)
+    }),
+    Scenario::new("queue, run(16), lease", 9000.0, |broker| {
+        queues::run(broker, Queue::Leased, 64)
+    }),
+    Scenario::new("queue, run(16), retry", 9000.0, |broker| {
+        queues::run(broker, Queue::WithRetry, 64)
+    }),
+    Scenario::new("queue, run(16), key order", 9000.0, |broker| {
+        queues::run(broker, Queue::Keyed, 64)
+    }),
+    Scenario::new("queue, run(16), after a stage", 9000.0, |broker| {
+        queues::run(broker, Queue::AfterStage, 64)
+    }),
+    Scenario::new("queue, stream", 9000.0, queues::stream),
+    Scenario::new("queue, recv_async, 1 available", 9000.0, queues::recv_async),
     Scenario::new(
         "backlog, run(1), empty",
         164.0,

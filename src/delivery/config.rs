@@ -46,6 +46,11 @@ impl WindowConfig {
         self.is_partition_order() && self.admits_all()
     }
 
+    /// Returns `true` in shared or key order without an overflow policy or a filter.
+    pub(crate) fn is_work_queue(&self) -> bool {
+        !self.is_partition_order() && self.admits_all()
+    }
+
     /// Returns `true` without an overflow policy or a filter.
     pub(crate) fn admits_all(&self) -> bool {
         self.overflow.is_none() && !self.has_filter

@@ -11,7 +11,7 @@
 //!
 //! The [`intake`] decides which new records enter the [`window`], and the window tracks them until
 //! they are settled. [`progress`] holds those parts, and [`acquire`] chooses a delivery from them.
-//! All of that is pure.
+//! A work queue tries [`acquire_new`] first. All of that is pure.
 //!
 //! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. That lock is a
 //! [`state_lock`]. An acquire that finds nothing states what will end the wait; see [`wake_on`].
@@ -19,6 +19,7 @@
 //! The window deals only in offsets. [`source`] finds the records behind them.
 
 pub(crate) mod acquire;
+pub(crate) mod acquire_new;
 pub(crate) mod checkpoint;
 pub(crate) mod config;
 pub(crate) mod cursor;

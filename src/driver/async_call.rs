@@ -1,34 +1,28 @@
 //! One call of an async handler: its lease, its panics, and what its end does to its record.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
+use super::batch::record_at;
 use super::handler::{action_for, call, poll_call, span_for_record};
 use super::owned_record::OwnedRecord;
 use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
-use super::record::Record;
-use crate::error::Failure;
-use crate::executor::Alarm;
+use crate::error::{Failure, SettleError};
 use crate::group::current::{self, CallId};
 use crate::group::{Action, GroupState};
+use crate::ring::Lender;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
-use crate::wait::Sleep;
 
 /// The deadline of a call in a group without a lease.
-const NO_DEADLINE: Timestamp = Timestamp::MAX;
+pub(super) const NO_DEADLINE: Timestamp = Timestamp::MAX;
 
 /// A call of the handler. When it has ended, another one can begin in the same memory.
 pub(super) struct AsyncCall<Fut> {
     /// `None` between two calls.
     future: Pin<Box<Option<Fut>>>,
-    /// The earliest time at which the lease can end, or [`NO_DEADLINE`].
-    deadline: Timestamp,
-    /// Wakes the call at its deadline.
-    alarm: Alarm,
     span: trace::Span,
 }
 
@@ -36,36 +30,31 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
     fn new() -> Self {
         Self {
             future: Box::pin(None),
-            deadline: NO_DEADLINE,
-            alarm: Alarm::default(),
             span: trace::Span::default(),
         }
     }
 
-    /// Passes a clone of a record of the `reader`'s batch to `handler`, and keeps the future that
-    /// it returns. The call ends here if either of those steps panics.
+    /// Lends a record of the `reader`'s batch to `handler`, and keeps the future that it returns. The call
+    /// ends here if the handler panics.
     ///
     /// `handler` is `&mut impl FnMut` so that it can be inlined; see `Runs::handle`.
     #[inline]
-    pub(super) fn begin<T: Clone + 'static>(
+    pub(super) fn begin<T: 'static>(
         &mut self,
         reader: &PartitionReader,
-        record: Record<'_, T>,
-        topic: &Arc<str>,
+        lender: &Lender<'_, T>,
+        offset: u64,
         handler: &mut impl FnMut(OwnedRecord<T>) -> Fut,
-    ) -> Result<(), CallEnd> {
+    ) -> Result<(), Failure> {
         debug_assert!(self.future.is_none());
 
-        let group = &*reader.group;
-        let member = &*reader.worker.member;
+        let record = record_at(reader, lender.records(), offset);
+        let record = record.expect("the batch is on one page");
+        self.span = span_for_record(&reader.group, &reader.worker.member, record);
 
-        if group.settings.window.lease.is_some() {
-            self.deadline = deadline_of(reader.delivery.call_id(), group);
-        }
-        self.span = span_for_record(group, member, record);
-
+        let loan = lender.lend(offset).expect("the record is borrowed");
+        let record = OwnedRecord::lent(record, loan);
         let create_future = || {
-            let record = OwnedRecord::new(record, topic.clone());
             self.future.set(Some(handler(record)));
             Ok(())
         };
@@ -73,26 +62,14 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
 
         if result.is_err() {
             self.clear();
-            return Err(CallEnd::Returned(result));
         }
-        Ok(())
+        result
     }
 
-    /// Polls the handler's future, unless its lease has expired. Drops it if the call ends.
+    /// Polls the handler's future, and drops it if the call ends.
     // Calls of this and of `clear` would add a tenth to the instructions for each record of `run`.
     #[inline(always)]
-    pub(super) fn poll(
-        &mut self,
-        id: CallId,
-        group: &GroupState,
-        cx: &mut Context<'_>,
-    ) -> Poll<CallEnd> {
-        if self.deadline != NO_DEADLINE && self.has_expired(id, group) {
-            self.span.mark_expired();
-            self.clear();
-            return Poll::Ready(CallEnd::LeaseExpired);
-        }
-
+    pub(super) fn poll(&mut self, id: CallId, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
         // A publish that waits must know whose lease to suspend.
         let future = self.future.as_mut().as_pin_mut();
         let future = future.expect("the call has begun");
@@ -102,30 +79,13 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
             || current::while_polling(id, || poll_call(future, cx)),
         );
 
-        if progress.is_pending() {
-            let sleep = Sleep::until(self.deadline);
-            group
-                .runtime()
-                .set_alarm(&mut self.alarm, sleep, cx.waker());
-        }
-
         let result = ready!(progress);
         if let Err(failure) = &result {
             self.span.mark_failed(failure);
         }
 
         self.clear();
-        Poll::Ready(CallEnd::Returned(result))
-    }
-
-    fn has_expired(&mut self, id: CallId, group: &GroupState) -> bool {
-        let now = group.runtime().clock.now();
-
-        // A wait for capacity may have suspended or renewed the lease.
-        if now >= self.deadline {
-            self.deadline = deadline_of(id, group);
-        }
-        now >= self.deadline
+        Poll::Ready(result)
     }
 }
 
@@ -137,7 +97,6 @@ impl<Fut> AsyncCall<Fut> {
         // The assignment takes effect even if the destructor panics.
         unwind::contain(|| self.future.set(None));
 
-        self.alarm = Alarm::default();
         self.span = trace::Span::default();
     }
 }
@@ -148,6 +107,8 @@ pub(super) struct CallSlot<Fut> {
     pub(super) call: AsyncCall<Fut>,
     pub(super) waker: Waker,
     receipt: Option<Receipt>,
+    /// While there is a receipt, the earliest time at which its lease can end, or [`NO_DEADLINE`].
+    deadline: Timestamp,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
@@ -156,14 +117,18 @@ impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
             call: AsyncCall::new(),
             waker,
             receipt: None,
+            deadline: NO_DEADLINE,
         }
     }
 
-    /// Keeps the receipt of a call that has begun. The slot must then be polled until it is ready.
+    /// Keeps the receipt of a call that has begun. The slot must then be polled until it is ready, and
+    /// [checked](Self::check_lease) at its `deadline`.
     #[inline]
-    pub(super) fn wait_with(&mut self, receipt: Receipt) {
+    pub(super) fn wait_with(&mut self, receipt: Receipt, deadline: Timestamp) {
         debug_assert!(self.call.future.is_some() && self.receipt.is_none());
+
         self.receipt = Some(receipt);
+        self.deadline = deadline;
     }
 
     /// Polls the call, if there is one. If it ends, this settles its record and returns the partition.
@@ -171,15 +136,46 @@ impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
     pub(super) fn poll(&mut self) -> Option<u32> {
         let receipt = self.receipt.as_ref()?;
         let cx = &mut Context::from_waker(&self.waker);
-        let Poll::Ready(end) = self.call.poll(receipt.call_id(), receipt.group(), cx) else {
+        let Poll::Ready(result) = self.call.poll(receipt.call_id(), cx) else {
             return None;
         };
 
         let partition = receipt.partition();
-        end.settle(receipt);
+        settle(receipt, result);
         self.receipt = None;
         Some(partition)
     }
+
+    /// Ends the call if its lease has expired at `now`.
+    pub(super) fn check_lease(&mut self, now: Timestamp) -> Lease {
+        let Some(receipt) = &self.receipt else {
+            return Lease::Until(NO_DEADLINE);
+        };
+
+        // A wait for capacity may have suspended or renewed the lease.
+        if now >= self.deadline {
+            self.deadline = deadline_of(receipt.call_id(), receipt.group());
+        }
+        if now < self.deadline {
+            return Lease::Until(self.deadline);
+        }
+
+        self.call.span.mark_expired();
+        self.call.clear();
+        settle_expired(receipt);
+
+        let partition = receipt.partition();
+        self.receipt = None;
+        Lease::Expired { partition }
+    }
+}
+
+/// The result of [`CallSlot::check_lease`].
+pub(super) enum Lease {
+    /// The slot needs no check before this time.
+    Until(Timestamp),
+    /// The slot is free again. Its record was in this partition.
+    Expired { partition: u32 },
 }
 
 impl<Fut> Drop for CallSlot<Fut> {
@@ -205,20 +201,26 @@ fn deadline_of(id: CallId, group: &GroupState) -> Timestamp {
         .unwrap_or(Timestamp::ZERO)
 }
 
-/// Settles a record with the result of its call. Returns `false` if the receipt is fenced, in which
-/// case the group has already decided what happens to the record.
-fn settle(receipt: &Receipt, result: Result<(), Failure>) -> bool {
-    let action = match result {
-        Ok(()) => Action::Ack,
-        Err(failure) => action_for(failure, receipt.group(), &receipt.worker().member),
+/// Settles a record with the result of its call. If the receipt is fenced, the group has already decided
+/// what happens to the record.
+#[inline(always)]
+pub(super) fn settle(receipt: &Receipt, result: Result<(), Failure>) {
+    let _ = match result {
+        Ok(()) => receipt.settle_rest(Action::Ack),
+        Err(failure) => fail(receipt, failure),
     };
+}
 
-    receipt.settle_rest(action).is_ok()
+#[cold]
+fn fail(receipt: &Receipt, failure: Failure) -> Result<(), SettleError> {
+    let member = &receipt.worker().member;
+
+    receipt.settle_rest(action_for(failure, receipt.group(), member))
 }
 
 /// Fails the record of a call that has been dropped at the end of its lease.
 fn settle_expired(receipt: &Receipt) {
-    let was_in_flight = settle(receipt, Err(Failure::lease_expired()));
+    let was_in_flight = fail(receipt, Failure::lease_expired()).is_ok();
 
     // The window reports an expiry only if it notices that first, and then fences the receipt.
     if was_in_flight {
@@ -226,27 +228,5 @@ fn settle_expired(receipt: &Receipt) {
         let member = &*receipt.worker().member.name;
 
         trace::lease_expired(origin, Some(member), receipt.offsets().start, 1);
-    }
-}
-
-/// How a call has ended.
-pub(super) enum CallEnd {
-    /// The handler has returned this result, or has panicked.
-    Returned(Result<(), Failure>),
-    LeaseExpired,
-}
-
-impl CallEnd {
-    #[inline(always)]
-    pub(super) fn settle(self, receipt: &Receipt) {
-        match self {
-            Self::Returned(Ok(())) => {
-                let _ = receipt.settle_rest(Action::Ack);
-            }
-            Self::Returned(result) => {
-                settle(receipt, result);
-            }
-            Self::LeaseExpired => settle_expired(receipt),
-        }
     }
 }

@@ -1,4 +1,4 @@
-//! A record with its own clone of the value.
+//! A record that has no lifetime.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,12 +6,17 @@ use std::sync::Arc;
 
 use super::record::Record;
 use crate::position::Position;
+use crate::ring::Loan;
 use crate::time::Timestamp;
 
-/// A [`Record`] that has its own clone of the value, so that a future can keep it.
+/// A [`Record`] that a future can keep.
 ///
-/// It dereferences to its value, and displays as that value. See
-/// [`Consumer::run`](crate::Consumer::run) for a handler that receives one.
+/// It dereferences to its value, and displays as that value. [`Consumer::run`](crate::Consumer::run) lends
+/// the topic's own payload through it. Any other one has a clone, as does a clone of it.
+///
+/// A lent payload is neither dropped nor overwritten while the record exists, even after its call. It
+/// holds up no publisher, but keeps one page of up to 1,024 slots allocated. To store many values, use
+/// [`into_value`](Self::into_value).
 ///
 /// # Examples
 ///
@@ -30,32 +35,51 @@ use crate::time::Timestamp;
 /// assert_eq!((*job, job.offset()), (7, 0));
 /// # Ok::<(), Error>(())
 /// ```
-#[derive(Clone, Debug)]
 pub struct OwnedRecord<T> {
-    value: T,
-    topic: Arc<str>,
+    value: Value<T>,
     position: Position,
     attempt: u32,
     gap: u64,
     timestamp: Option<Timestamp>,
 }
 
+enum Value<T> {
+    Lent(Loan<T>),
+    Cloned { value: T, topic: Arc<str> },
+}
+
 impl<T> OwnedRecord<T> {
-    /// Returns the value.
-    pub fn value(&self) -> &T {
-        &self.value
+    /// Returns `record` with a `loan` of its value.
+    #[inline]
+    pub(super) fn lent(record: Record<'_, T>, loan: Loan<T>) -> Self {
+        Self::with_value(record, Value::Lent(loan))
     }
 
-    /// Consumes the record and returns the value.
-    pub fn into_value(self) -> T {
-        self.value
+    #[inline]
+    fn with_value(record: Record<'_, T>, value: Value<T>) -> Self {
+        Self {
+            value,
+            position: record.position,
+            attempt: record.attempt,
+            gap: record.gap,
+            timestamp: record.timestamp,
+        }
+    }
+
+    /// Returns the value.
+    #[inline]
+    pub fn value(&self) -> &T {
+        match &self.value {
+            Value::Lent(loan) => loan,
+            Value::Cloned { value, .. } => value,
+        }
     }
 
     /// Borrows the record, for code that also serves push handlers and batches.
     pub fn as_record(&self) -> Record<'_, T> {
         Record {
-            value: &self.value,
-            topic: &self.topic,
+            value: self.value(),
+            topic: self.topic(),
             position: self.position,
             attempt: self.attempt,
             gap: self.gap,
@@ -65,7 +89,10 @@ impl<T> OwnedRecord<T> {
 
     /// Returns the topic's name.
     pub fn topic(&self) -> &str {
-        &self.topic
+        match &self.value {
+            Value::Lent(loan) => loan.topic(),
+            Value::Cloned { topic, .. } => topic,
+        }
     }
 
     /// Returns the partition and the offset; see [`Record::position`].
@@ -102,22 +129,32 @@ impl<T> OwnedRecord<T> {
 impl<T: Clone> OwnedRecord<T> {
     /// Clones the record's value. `topic` is the name of its topic, which this need not allocate.
     #[inline]
-    pub(super) fn new(record: Record<'_, T>, topic: Arc<str>) -> Self {
-        Self {
-            value: record.value.clone(),
-            topic,
-            position: record.position,
-            attempt: record.attempt,
-            gap: record.gap,
-            timestamp: record.timestamp,
+    pub(super) fn cloned(record: Record<'_, T>, topic: Arc<str>) -> Self {
+        let value = record.value.clone();
+
+        Self::with_value(record, Value::Cloned { value, topic })
+    }
+
+    /// Consumes the record and returns the value. This clones a payload that is lent.
+    pub fn into_value(self) -> T {
+        match self.value {
+            Value::Lent(loan) => T::clone(&loan),
+            Value::Cloned { value, .. } => value,
         }
+    }
+}
+
+impl<T: Clone> Clone for OwnedRecord<T> {
+    /// Clones the record's value.
+    fn clone(&self) -> Self {
+        self.as_record().into()
     }
 }
 
 impl<T: Clone> From<Record<'_, T>> for OwnedRecord<T> {
     /// Clones the record's value.
     fn from(record: Record<'_, T>) -> Self {
-        Self::new(record, record.topic.into())
+        Self::cloned(record, record.topic.into())
     }
 }
 
@@ -125,7 +162,20 @@ impl<T> Deref for OwnedRecord<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        &self.value
+        self.value()
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for OwnedRecord<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OwnedRecord")
+            .field("value", self.value())
+            .field("topic", &self.topic())
+            .field("position", &self.position)
+            .field("attempt", &self.attempt)
+            .field("gap", &self.gap)
+            .field("timestamp", &self.timestamp)
+            .finish()
     }
 }
 

@@ -9,6 +9,8 @@
 //! 2. The task takes the whole stack at once. It clears the flag of each slot, and then polls its call.
 //! 3. Before the task sleeps, it stores its waker, and then marks the empty stack as [`ASLEEP`]. The push that
 //!    replaces that mark wakes the task. If the stack is not empty, the task wakes itself.
+//! 4. A task that is polled for another reason removes that mark, so that its calls can wake each other
+//!    without causing a further poll.
 //!
 //! # Invariants
 //!
@@ -161,6 +163,17 @@ impl WokenCalls {
             }
         }
         task.wake_by_ref();
+    }
+
+    /// Keeps the slots from waking the task until its next [`sleep`](Self::sleep).
+    #[inline]
+    pub(super) fn end_sleep(&self) {
+        let top = &self.stack.top;
+
+        // Relaxed: if this misses the mark or a push has replaced it, the task is only polled once more.
+        if top.load(Relaxed) == ASLEEP {
+            let _ = top.compare_exchange(ASLEEP, AWAKE, Relaxed, Relaxed);
+        }
     }
 
     fn set_task(&self, task: Option<Waker>) {

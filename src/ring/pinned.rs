@@ -59,6 +59,15 @@ impl<'a> PinnedPage<'a> {
     }
 }
 
+impl Clone for PinnedPage<'_> {
+    fn clone(&self) -> Self {
+        // Relaxed: the existing pin already keeps the page from being reused.
+        self.users.pins.fetch_add(1, Relaxed);
+
+        Self { ..*self }
+    }
+}
+
 impl Deref for PinnedPage<'_> {
     type Target = Page;
 

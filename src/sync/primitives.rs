@@ -8,6 +8,9 @@ use loom as imp;
 use std as imp;
 
 pub(crate) use imp::hint::spin_loop;
+/// An `Arc` whose count is part of a protocol, so that loom must see what it orders.
+#[cfg(feature = "async")]
+pub(crate) use imp::sync::Arc as ModeledArc;
 pub(crate) use imp::sync::{Condvar, MutexGuard};
 pub(crate) use imp::thread::yield_now;
 

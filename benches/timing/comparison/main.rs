@@ -19,6 +19,7 @@ mod pipeline;
 mod runner;
 mod scenario;
 mod scenarios;
+mod single_records;
 mod subscriptions;
 mod tasks;
 mod waiters;

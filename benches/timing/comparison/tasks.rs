@@ -1,5 +1,6 @@
 //! One tokio task sends to other tasks, record by record and as fast as it can.
 
+use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::ready;
@@ -10,7 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::{FutureExt, StreamExt};
 use ringlog::config::MemberConfig;
-use ringlog::{Broker, CloseError, Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
+use ringlog::{
+    Broker, CloseError, Consumer, DeliveryOrder, Error, GroupConfig, Topic, TopicConfig,
+};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
@@ -246,20 +249,31 @@ impl BusyCalls {
         call
     }
 
-    pub(crate) async fn run(mut self, consumer: Consumer<Payload>) -> Verifier {
+    pub(crate) async fn run<T>(mut self, consumer: Consumer<T>) -> Verifier
+    where
+        T: Borrow<Payload> + Send + Sync + 'static,
+    {
         let handler = consumer.run(self.concurrency, |record| {
-            self.start(&record).map(|_| Ok(()))
+            self.start(record.value().borrow()).map(|_| Ok(()))
         });
-        handler.await.unwrap();
+
+        // The deletion of a group may leave a record that waits for its retry.
+        let result = handler.await;
+        assert!(matches!(
+            result,
+            Ok(()) | Err(Error::Incomplete { unacked: 1, .. })
+        ));
         self.verifier
     }
 
-    pub(crate) async fn for_each_concurrent(
+    pub(crate) async fn for_each_concurrent<T: Borrow<Payload>>(
         mut self,
-        mut receiver: mpsc::Receiver<Payload>,
+        mut receiver: mpsc::Receiver<T>,
     ) -> Verifier {
         futures_util::stream::poll_fn(|cx| receiver.poll_recv(cx))
-            .for_each_concurrent(self.concurrency, |value| self.start(&value).map(drop))
+            .for_each_concurrent(self.concurrency, |value| {
+                self.start(value.borrow()).map(drop)
+            })
             .await;
         self.verifier
     }

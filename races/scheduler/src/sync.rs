@@ -2,6 +2,8 @@
 
 pub mod atomic;
 
+pub use std::sync::Arc;
+
 use std::ops::{Deref, DerefMut};
 use std::ptr;
 use std::sync::{LockResult, TryLockError, TryLockResult, WaitTimeoutResult};

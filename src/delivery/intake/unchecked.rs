@@ -24,6 +24,10 @@ pub(crate) enum Check {
 pub(super) struct Unchecked(BTreeMap<u64, Check>);
 
 impl Unchecked {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn insert(&mut self, offset: u64, check: Check) {
         self.0.insert(offset, check);
     }
@@ -39,7 +43,7 @@ impl Unchecked {
     /// Returns the first of `offsets` that is unchecked.
     #[inline]
     pub(super) fn first_in(&self, offsets: Range<u64>) -> Option<u64> {
-        if self.0.is_empty() {
+        if self.is_empty() {
             return None;
         }
 

@@ -47,7 +47,7 @@ impl Leases {
     pub(super) fn new(duration: Duration, is_partition_order: bool) -> Self {
         Self {
             duration,
-            running: SortedMap::new(),
+            running: SortedMap::default(),
             suspended: BTreeMap::new(),
             common_deadline: is_partition_order.then_some(Timestamp::ZERO),
         }

@@ -302,6 +302,12 @@ impl Retries {
         self.entries.contains_key(&offset)
     }
 
+    /// Returns `true` if a record that has a span in the window is in the queue, redriven or not.
+    #[inline]
+    pub(super) fn has_span(&self, offset: u64) -> bool {
+        self.in_flight + self.redriven.in_flight > 0 && self.get(offset).is_some()
+    }
+
     pub(super) fn redriven(&self) -> &RedrivenEntries {
         &self.redriven
     }

@@ -1,125 +1,231 @@
-//! An ordered map that is cheap while it is small.
+//! An ordered map that is cheap near both of its ends.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// The most entries that are kept outside the tree. The unit tests have small windows, and must
+/// The most entries that an insertion or a removal shifts. The unit tests have small windows, and must
 /// reach the tree too.
-const MAX_HIGH: usize = if cfg!(test) { 2 } else { 16 };
+const MAX_SHIFT: usize = if cfg!(test) { 1 } else { 16 };
 
-/// An ordered map whose operations take logarithmic time.
+/// An ordered map whose operations take amortized logarithmic time.
 ///
-/// A window usually has about one entry for each member, and adds entries at its end. The highest
-/// entries are therefore in a short vector, which takes a fraction of a tree's instructions.
-#[derive(Clone, Debug)]
+/// A window adds entries at its end, and usually removes them near its start. They are therefore in a
+/// vector, which takes a fraction of a tree's instructions. A change in the middle of a long vector moves
+/// the entries before it to a tree.
+#[derive(Clone)]
 pub(super) struct SortedMap<K, V> {
     /// Allocated on first use, because the window of an idle group should take little memory.
     entries: Option<Box<Parts<K, V>>>,
 }
 
-/// Every key in `low` is less than every key in `high`. Either may be empty.
-#[derive(Clone, Debug)]
+/// Every key in `low` is less than every key in the vector. Either may be empty.
+#[derive(Clone)]
 struct Parts<K, V> {
     low: BTreeMap<K, V>,
-    /// Sorted by key.
-    high: Vec<(K, V)>,
+    /// From `removed` on, the other entries in order. A `VecDeque` would add 100 instructions to a delivery.
+    vector: Vec<(K, V)>,
+    /// The number of removed entries at the start of `vector`. It is zero if there are no others.
+    removed: usize,
 }
 
-impl<K: Copy + Ord, V> Parts<K, V> {
+/// The operations at the ends of the vector.
+impl<K: Copy + Ord, V: Clone> Parts<K, V> {
     #[cold]
     fn new() -> Box<Self> {
         Box::new(Self {
             low: BTreeMap::new(),
-            // A healthy window has one span, and a vector would start with space for four.
-            high: Vec::with_capacity(1),
+            // A healthy window has one entry, and a vector would start with space for four.
+            vector: Vec::with_capacity(1),
+            removed: 0,
         })
     }
 
-    /// Returns `true` if `low` has an entry at or above `key`.
     #[inline]
-    fn is_low(&self, key: K) -> bool {
-        !self.low.is_empty() && self.low_reaches(key)
+    fn front(&self) -> Option<&(K, V)> {
+        self.vector.get(self.removed)
     }
 
     #[inline]
-    fn position_in_high(&self, key: K) -> Option<usize> {
-        self.high.iter().position(|&(other, _)| other == key)
+    fn starts_with(&self, key: K) -> bool {
+        self.front().is_some_and(|&(first, _)| first == key)
+    }
+
+    #[inline]
+    fn pop_front(&mut self) -> V {
+        let value = self.vector[self.removed].1.clone();
+
+        self.removed += 1;
+        if self.removed == self.vector.len() {
+            self.clear_vector();
+        }
+        value
+    }
+
+    #[inline]
+    fn clear_vector(&mut self) {
+        self.vector.clear();
+        self.removed = 0;
+    }
+
+    /// Frees the space of the removed entries, if the vector is full and they are at least half of it.
+    #[inline]
+    fn make_room(&mut self) {
+        if self.vector.len() == self.vector.capacity() && 2 * self.removed >= self.vector.len() {
+            self.compact();
+        }
+    }
+
+    #[cold]
+    fn compact(&mut self) {
+        self.vector.drain(..self.removed);
+        self.removed = 0;
     }
 }
 
-/// The operations on the tree. They are out of line, so that those on a small map can be inlined.
-impl<K: Copy + Ord, V> Parts<K, V> {
-    #[inline(never)]
-    fn low_reaches(&self, key: K) -> bool {
+/// The operations at any key. They are out of line, so that those at the ends can be inlined.
+impl<K: Copy + Ord, V: Clone> Parts<K, V> {
+    fn high(&self) -> &[(K, V)] {
+        &self.vector[self.removed..]
+    }
+
+    /// Returns `true` if `low` has an entry at or above `key`.
+    fn is_low(&self, key: K) -> bool {
         let last = self.low.last_key_value();
         last.is_some_and(|(&last, _)| key <= last)
     }
 
-    #[inline(never)]
-    fn first_low_above(&self, key: K) -> Option<&V> {
-        let (_, value) = self.low.range((Excluded(key), Unbounded)).next()?;
-        Some(value)
+    /// Returns the index of `key` in the vector, or else the index at which it belongs.
+    fn search(&self, key: K) -> Result<usize, usize> {
+        match self.high().binary_search_by_key(&key, |&(other, _)| other) {
+            Ok(index) => Ok(self.removed + index),
+            Err(index) => Err(self.removed + index),
+        }
     }
 
     #[inline(never)]
-    fn get_low_mut(&mut self, key: K) -> Option<&mut V> {
-        self.low.get_mut(&key)
+    fn first_above(&self, key: K) -> Option<&V> {
+        if self.is_low(key)
+            && let Some((_, value)) = self.low.range((Excluded(key), Unbounded)).next()
+        {
+            return Some(value);
+        }
+
+        let index = self.high().partition_point(|&(other, _)| other <= key);
+        self.high().get(index).map(|(_, value)| value)
     }
 
     #[inline(never)]
-    fn insert_low(&mut self, key: K, value: V) {
+    fn get(&self, key: K) -> Option<&V> {
+        match self.search(key) {
+            Ok(index) => Some(&self.vector[index].1),
+            Err(_) => self.low.get(&key),
+        }
+    }
+
+    #[inline(never)]
+    fn get_mut(&mut self, key: K) -> Option<&mut V> {
+        match self.search(key) {
+            Ok(index) => Some(&mut self.vector[index].1),
+            Err(_) => self.low.get_mut(&key),
+        }
+    }
+
+    #[inline(never)]
+    fn insert(&mut self, key: K, value: V) {
+        if !self.is_low(key) {
+            self.make_room();
+
+            let index = self.search(key).expect_err("the key is new");
+            if self.vector.len() - index <= MAX_SHIFT {
+                return self.vector.insert(index, (key, value));
+            }
+            self.move_to_tree(index);
+        }
+
         self.low.insert(key, value);
     }
 
     #[inline(never)]
-    fn remove_low(&mut self, key: K) -> Option<V> {
-        self.low.remove(&key)
+    fn remove(&mut self, key: K) -> Option<V> {
+        let Ok(index) = self.search(key) else {
+            return self.low.remove(&key);
+        };
+
+        let before = index - self.removed;
+        let after = self.vector.len() - index - 1;
+
+        if after < before && after <= MAX_SHIFT {
+            return Some(self.vector.remove(index).1);
+        }
+
+        if before <= MAX_SHIFT {
+            self.vector[self.removed..=index].rotate_right(1);
+        } else {
+            self.move_to_tree(index);
+        }
+        Some(self.pop_front())
     }
 
-    /// Moves the lowest entry of `high` to the tree.
-    #[inline(never)]
-    fn shrink_high(&mut self) {
-        let (key, value) = self.high.remove(0);
-        self.low.insert(key, value);
+    /// Moves the entries before the one at `index` to the tree.
+    fn move_to_tree(&mut self, index: usize) {
+        let moved = &self.vector[self.removed..index];
+
+        self.low.extend(moved.iter().cloned());
+        self.removed = index;
     }
 }
 
-impl<K: Copy + Ord, V> SortedMap<K, V> {
-    pub(super) fn new() -> Self {
+/// Shows only the entries, so that tests can compare two windows that have reached one state in different ways.
+impl<K: Copy + Ord + fmt::Debug, V: Clone + fmt::Debug> fmt::Debug for SortedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+impl<K, V> Default for SortedMap<K, V> {
+    fn default() -> Self {
         Self { entries: None }
     }
+}
 
+impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     /// Allocates now what the first entry would.
     pub(super) fn prepare(&mut self) {
         self.entries.get_or_insert_with(Parts::new);
     }
 
-    #[inline]
     pub(super) fn len(&self) -> usize {
-        match &self.entries {
-            Some(entries) => entries.low.len() + entries.high.len(),
-            None => 0,
-        }
+        let entries = self.entries.as_deref();
+
+        entries.map_or(0, |entries| entries.low.len() + entries.high().len())
     }
 
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.len() == 0
+        let entries = self.entries.as_deref();
+
+        entries.is_none_or(|entries| entries.vector.is_empty() && entries.low.is_empty())
     }
 
     pub(super) fn clear(&mut self) {
         if let Some(entries) = &mut self.entries {
             entries.low.clear();
-            entries.high.clear();
+            entries.clear_vector();
         }
+    }
+
+    /// Returns the entries in the order of their keys.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+        self.entries.iter().flat_map(|entries| {
+            let low = entries.low.iter().map(|(&key, value)| (key, value));
+            low.chain(entries.high().iter().map(|(key, value)| (*key, value)))
+        })
     }
 
     /// Returns the values in the order of their keys.
     pub(super) fn values(&self) -> impl Iterator<Item = &V> {
-        self.entries.iter().flat_map(|entries| {
-            let high = entries.high.iter().map(|(_, value)| value);
-            entries.low.values().chain(high)
-        })
+        self.iter().map(|(_, value)| value)
     }
 
     /// Returns the entry with the lowest key.
@@ -130,7 +236,7 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
             return entries.low.first_key_value();
         }
 
-        entries.high.first().map(|(key, value)| (key, value))
+        entries.front().map(|(key, value)| (key, value))
     }
 
     /// Returns the value with the lowest key that is greater than `key`.
@@ -138,44 +244,53 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
     pub(super) fn first_above(&self, key: K) -> Option<&V> {
         let entries = self.entries.as_deref()?;
 
-        if entries.is_low(key)
-            && let Some(value) = entries.first_low_above(key)
-        {
-            return Some(value);
+        if entries.low.is_empty() {
+            let (first, value) = entries.front()?;
+            if *first > key {
+                return Some(value);
+            }
         }
+        entries.first_above(key)
+    }
 
-        let (_, value) = entries.high.iter().find(|&&(other, _)| other > key)?;
-        Some(value)
+    #[inline]
+    pub(super) fn get(&self, key: K) -> Option<&V> {
+        let entries = self.entries.as_deref()?;
+
+        match entries.front() {
+            Some((first, value)) if *first == key => Some(value),
+            _ => entries.get(key),
+        }
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, key: K) -> Option<&mut V> {
         let entries = self.entries.as_deref_mut()?;
 
-        match entries.position_in_high(key) {
-            Some(index) => Some(&mut entries.high[index].1),
-            None => entries.get_low_mut(key),
+        // A handler that settles one record after another changes the newest entry.
+        if entries.vector.last().is_some_and(|&(last, _)| last == key) {
+            return entries.vector.last_mut().map(|(_, value)| value);
         }
+        entries.get_mut(key)
     }
 
     /// Adds an entry, whose key must not be in the map.
     // Inlined, this does not copy the value through the stack.
     #[inline(always)]
     pub(super) fn insert(&mut self, key: K, value: V) {
-        debug_assert!(self.get_mut(key).is_none());
+        debug_assert!(self.get(key).is_none());
         let entries = self.entries.get_or_insert_with(Parts::new);
 
-        if entries.is_low(key) {
-            return entries.insert_low(key, value);
+        let is_last = match entries.vector.last() {
+            Some(&(last, _)) => last < key,
+            None => entries.low.is_empty(),
+        };
+        if !is_last {
+            return entries.insert(key, value);
         }
 
-        let lower = entries.high.iter().rposition(|&(other, _)| other < key);
-        let index = lower.map_or(0, |lower| lower + 1);
-        entries.high.insert(index, (key, value));
-
-        if entries.high.len() > MAX_HIGH {
-            entries.shrink_high();
-        }
+        entries.make_room();
+        entries.vector.push((key, value));
     }
 
     /// Changes the key of an entry to `new_key`, which must be greater than all keys. Returns the
@@ -185,12 +300,12 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
         debug_assert!(key < new_key && self.first_above(new_key).is_none());
 
         // If the entry is the last one already, only its key changes.
-        let last = self.entries.as_deref()?.high.last();
+        let last = self.entries.as_deref()?.vector.last();
         if last.is_none_or(|&(last, _)| last != key) {
             self.reinsert(key, new_key)?;
         }
 
-        let (last, value) = self.entries.as_deref_mut()?.high.last_mut()?;
+        let (last, value) = self.entries.as_deref_mut()?.vector.last_mut()?;
         *last = new_key;
         Some(value)
     }
@@ -206,15 +321,9 @@ impl<K: Copy + Ord, V> SortedMap<K, V> {
     pub(super) fn remove(&mut self, key: K) -> Option<V> {
         let entries = self.entries.as_deref_mut()?;
 
-        if entries.is_low(key) {
-            return entries.remove_low(key);
+        if entries.starts_with(key) {
+            return Some(entries.pop_front());
         }
-
-        // `Vec::remove` calls `memmove` even for the last entry.
-        let index = entries.position_in_high(key)?;
-        if index + 1 == entries.high.len() {
-            return entries.high.pop().map(|(_, value)| value);
-        }
-        Some(entries.high.remove(index).1)
+        entries.remove(key)
     }
 }

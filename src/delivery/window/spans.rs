@@ -47,6 +47,7 @@ impl State {
         matches!(self, Self::InFlight(delivery) if delivery.id == id)
     }
 
+    #[inline]
     fn class(self) -> Class {
         match self {
             Self::Pending | Self::Retry(_) | Self::Halted => Class::Pending,
@@ -293,7 +294,7 @@ impl Spans {
             next: start,
             unblocked: 0,
             blocked: 0,
-            classes: [SortedMap::new(), SortedMap::new(), SortedMap::new()],
+            classes: Default::default(),
         }
     }
 
@@ -418,6 +419,20 @@ impl Spans {
         if state != State::Done {
             self.put(Span { state, ..span });
         }
+    }
+
+    /// If `offsets` are a span that is in flight with `id`, marks them as Done and returns `true`.
+    #[inline(always)]
+    pub(super) fn finish_span(&mut self, offsets: Range<u64>, id: DeliveryId) -> bool {
+        let spans = &mut self.classes[Class::InFlight as usize];
+        let is_match = |span: &Span| span.offsets == offsets && span.state.is_in_flight_with(id);
+        if !spans.get(offsets.end).is_some_and(is_match) {
+            return false;
+        }
+
+        spans.remove(offsets.end);
+        self.unblocked -= offsets.end - offsets.start;
+        true
     }
 
     /// If `offsets` are a span of several records in flight, and `accept` returns `true` for that

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::thread;
 
-use futures::executor::block_on;
+use futures::executor::{block_on, block_on_stream};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::Halt;
 use ringlog::testing::{SimulatedDisk, Simulator};
@@ -244,34 +244,40 @@ fn single_attempt_keeps_a_close_from_hiding_the_retry_of_a_lossy_reader() -> Tes
 fn async_stage_passes_a_result_on_through_a_borrow_or_an_arc() -> TestResult {
     #[derive(Clone, Default)]
     struct Results {
-        set_in_clone: OnceLock<()>,
+        set_in_call: OnceLock<()>,
+        set_in_batch: OnceLock<()>,
         set_in_arc: Arc<OnceLock<()>>,
-        set_in_borrow: OnceLock<()>,
     }
 
     let broker = threaded_broker();
     let topic = broker.create_topic("t", TopicConfig::<Results>::new())?;
-    let cloning = topic.group("cloning", GroupConfig::stage())?;
-    let borrowing = topic.group("borrowing", GroupConfig::stage())?;
-    let last = topic.group("last", GroupConfig::stage().after(["cloning", "borrowing"]))?;
+    let calls = topic.group("calls", GroupConfig::stage())?;
+    let batches = topic.group("batches", GroupConfig::stage())?;
+    let stream = topic.group("stream", GroupConfig::stage().allow_clones())?;
+    let last = GroupConfig::stage().after(["calls", "batches", "stream"]);
+    let last = topic.group("last", last)?;
     topic.publish(Results::default())?;
     topic.finish();
 
-    block_on(cloning.consumer("m")?.run(1, |record| async move {
-        record.set_in_clone.set(()).unwrap();
-        record.set_in_arc.set(()).unwrap();
+    block_on(calls.consumer("m")?.run(1, |record| async move {
+        record.set_in_call.set(()).unwrap();
         Ok(())
     }))?;
 
-    let mut consumer = borrowing.consumer("m")?;
+    let mut consumer = batches.consumer("m")?;
     let batch = block_on(consumer.recv_async(1))?;
-    batch.iter().next().unwrap().set_in_borrow.set(()).unwrap();
+    batch.iter().next().unwrap().set_in_batch.set(()).unwrap();
     batch.ack()?;
 
+    let mut deliveries = block_on_stream(stream.consumer("m")?.into_stream());
+    let delivery = deliveries.next().unwrap()?;
+    delivery.set_in_arc.set(()).unwrap();
+    delivery.ack()?;
+
     let seen = consume(&mut last.consumer("m")?).remove(0);
-    assert!(seen.set_in_clone.get().is_none());
+    assert!(seen.set_in_call.get().is_some());
+    assert!(seen.set_in_batch.get().is_some());
     assert!(seen.set_in_arc.get().is_some());
-    assert!(seen.set_in_borrow.get().is_some());
     Ok(())
 }
 

@@ -378,6 +378,11 @@ impl Fixture {
         name: &str,
         config: GroupConfig<u64>,
     ) -> Result<Group<u64>, Error> {
+        // No handler can write into a number.
+        let config = match self.driver {
+            Driver::Stream => config.allow_clones(),
+            _ => config,
+        };
         topic.group(name, config.order(self.order))
     }
 

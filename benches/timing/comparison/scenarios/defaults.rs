@@ -14,7 +14,7 @@ use crate::runner::queues::ringlog::Options;
 use crate::scenario::Metric::{Cpu, Mean, Percentile, Time};
 use crate::scenario::{Comparison, Queue, Scenario, compare, scenario};
 use crate::subscriptions;
-use crate::tasks::{self, BusyCalls, Scheduler};
+use crate::tasks::{self, Scheduler};
 
 pub(super) fn all() -> Vec<Scenario> {
     let mut all = vec![one_handler(), round_trip()];
@@ -23,12 +23,7 @@ pub(super) fn all() -> Vec<Scenario> {
     all.extend(key_order());
 
     for scheduler in [Scheduler::CurrentThread, Scheduler::MultiThread] {
-        all.extend([
-            run(scheduler),
-            run_in_8_groups(scheduler),
-            run_in_shared_order(scheduler),
-            stream(scheduler),
-        ]);
+        all.extend([run(scheduler), run_in_8_groups(scheduler)]);
     }
     for scheduler in [
         Scheduler::CurrentThread,
@@ -247,45 +242,6 @@ fn run_in_8_groups(scheduler: Scheduler) -> Scenario {
         },
         against(broadcast(scheduler), move |setup| {
             tasks::ringlog(setup, scheduler, tasks::run)
-        }),
-        [compare(Time, TOKIO)],
-    )
-}
-
-fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
-    let calls = |setup: &Setup| BusyCalls::new(16, setup.records);
-    let peers = both_budgets(
-        [
-            "tokio mpsc, concurrent",
-            "tokio mpsc, concurrent, no budget",
-        ],
-        move |setup, budget| {
-            tasks::mpsc(setup, scheduler, budget, |receiver| {
-                calls(setup).for_each_concurrent(receiver)
-            })
-        },
-    );
-
-    scenario(
-        format!("Async run(16), shared order, {scheduler}"),
-        Setup {
-            receivers: Receivers::Competing(1),
-            records: 1 << 18,
-            ..UNPINNED
-        },
-        against(peers, move |setup| {
-            tasks::ringlog(setup, scheduler, |consumer| calls(setup).run(consumer))
-        }),
-        [compare(Time, TOKIO)],
-    )
-}
-
-fn stream(scheduler: Scheduler) -> Scenario {
-    scenario(
-        format!("Async stream, {scheduler}"),
-        BY_RECORD,
-        against(mpsc_recv(scheduler), move |setup| {
-            tasks::ringlog(setup, scheduler, tasks::stream)
         }),
         [compare(Time, TOKIO)],
     )

@@ -10,6 +10,7 @@ mod payloads;
 #[cfg(feature = "jetstream")]
 mod remote;
 mod retries;
+mod single_records;
 mod stages;
 mod storage;
 mod table;
@@ -19,6 +20,7 @@ use crate::scenario::Scenario;
 pub(crate) fn all() -> Vec<Scenario> {
     let sections = [
         ("Defaults", defaults::all()),
+        ("Single records", single_records::all()),
         ("Payloads", payloads::all()),
         ("Growth", growth::all()),
         ("Retries", retries::all()),

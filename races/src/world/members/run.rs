@@ -54,10 +54,15 @@ impl Run {
             let in_flight = recorder.received(record.as_record());
             let call = shared.begin(recorder.behavior(record.as_record()));
 
+            let id = record.id();
             let calls = shared.clone();
             let recorder = recorder.clone();
             async move {
                 let outcome = call.outcome().await;
+
+                // The payload checks that it has been neither dropped nor overwritten.
+                require!(record.id() == id, "a lent payload has changed", id);
+
                 calls.count_event();
                 recorder.returns(&in_flight, outcome)
             }

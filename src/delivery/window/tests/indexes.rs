@@ -170,7 +170,7 @@ proptest! {
 
     #[test]
     fn sorted_map_behaves_as_a_btree_map(keys in collection::vec(0..12_u64, 0..60)) {
-        let mut map = SortedMap::new();
+        let mut map = SortedMap::default();
         let mut expected = BTreeMap::new();
 
         // Each key is inserted if it is absent, and removed otherwise.
@@ -189,6 +189,7 @@ proptest! {
             for key in 0..12 {
                 let above = expected.range(key + 1..).next().map(|(_, value)| value);
                 assert_eq!(map.first_above(key), above);
+                assert_eq!(map.get(key), expected.get(&key));
                 assert_eq!(map.get_mut(key), expected.get_mut(&key));
             }
         }
