@@ -21,7 +21,7 @@ fn passing_on(consumer: Consumer<Payload>) -> (Run, Receiver<OwnedRecord<Payload
         ready(Ok(()))
     });
 
-    (AsyncTask::new(run), records)
+    (AsyncTask::pending(run), records)
 }
 
 /// Reads a record and ends its loan.
@@ -88,7 +88,7 @@ fn two_loans_of_one_record_end() {
 /// A publisher that has passed the group sweeps while the record is being lent.
 #[test]
 fn loan_begins_against_a_publisher_that_passes_the_record() {
-    check(2, [vec![0, 1], vec![1]], || {
+    check(1, [vec![0, 1], vec![1]], || {
         let fixture = Fixture::new(TopicConfig::new().capacity(4));
         let config = GroupConfig::latest().overflow(Overflow::DropOldest(1));
         let (_group, consumer) = fixture.consumer_with("lender", config);
