@@ -6,14 +6,17 @@
 //! Every wait adds and removes a waker, and most tokens are never cancelled. A
 //! [`WaitList`](super::WaitList) has the opposite costs, because it is copied on each change.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 use std::{fmt, mem};
 
+use super::arrivals::{Arrivals, Key};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::{Acquire, Release};
 use crate::sync::{Mutex, unwind};
+
+/// The number of waiters for which a token can allocate in advance.
+const RESERVED_WAITERS: usize = 12;
 
 /// Interrupts blocking and async calls from another thread or task.
 ///
@@ -51,23 +54,26 @@ struct State {
 /// Wakers are user code, so they are cloned, woken and dropped without the lock.
 #[derive(Default)]
 struct Waiters {
-    /// The keys are in the order of registration.
-    wakers: BTreeMap<u64, Waker>,
-    last_key: u64,
+    wakers: Arrivals<Waker>,
+    /// The number of times that `cancel` has taken `wakers`, which invalidates their keys.
+    generation: u64,
 }
 
 /// A waker that a token wakes when it is cancelled, until this is dropped.
 pub(crate) struct TokenRegistration {
     state: Arc<State>,
-    key: u64,
+    key: Key,
+    generation: u64,
     waker: Waker,
 }
 
 impl Drop for TokenRegistration {
     fn drop(&mut self) {
         let registered = match &mut *self.state.waiters.lock() {
-            Some(waiters) => waiters.wakers.remove(&self.key),
-            None => None,
+            Some(waiters) if waiters.generation == self.generation => {
+                Some(waiters.wakers.remove(self.key))
+            }
+            _ => None,
         };
 
         unwind::drop_contained(registered);
@@ -87,11 +93,15 @@ impl CancellationToken {
         // `is_cancelled`.
         self.0.cancelled.store(true, Release);
 
-        let wakers = match &mut *self.0.waiters.lock() {
-            Some(waiters) => mem::take(&mut waiters.wakers),
+        let mut wakers = match &mut *self.0.waiters.lock() {
+            Some(waiters) => {
+                waiters.generation += 1;
+                mem::take(&mut waiters.wakers)
+            }
             None => return,
         };
-        for waker in wakers.into_values() {
+        while let Some(key) = wakers.first() {
+            let waker = wakers.remove(key);
             unwind::contain(|| waker.wake());
         }
     }
@@ -119,8 +129,10 @@ impl CancellationToken {
 
     /// Allocates what the first few registrations would.
     pub(crate) fn reserve(&self) {
-        // The map keeps its first node when it becomes empty.
-        drop(self.register(Waker::noop()));
+        let mut waiters = self.0.waiters.lock();
+        let waiters = waiters.get_or_insert_default();
+
+        waiters.wakers.reserve(RESERVED_WAITERS);
     }
 
     fn register(&self, waker: &Waker) -> TokenRegistration {
@@ -129,13 +141,12 @@ impl CancellationToken {
 
         let mut waiters = self.0.waiters.lock();
         let waiters = waiters.get_or_insert_default();
-        waiters.last_key += 1;
-        let key = waiters.last_key;
-        waiters.wakers.insert(key, registered);
+        let key = waiters.wakers.push(registered);
 
         TokenRegistration {
             state: self.0.clone(),
             key,
+            generation: waiters.generation,
             waker: own,
         }
     }
