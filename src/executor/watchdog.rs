@@ -1,7 +1,7 @@
 //! A task that keeps a suspended waiter from holding up others.
 //!
 //! A future that has been woken may never be polled again, and nothing reports that. The watchdog
-//! therefore inspects each [`WaitQueue`] that has followers, and each [`ExclusiveList`]. It starts
+//! therefore inspects each [`WaitQueue`] that has several waiters, and each [`ExclusiveList`]. It starts
 //! when it is first needed, and sleeps while no waiter is overdue.
 //!
 //! Its [`INTERVAL`] is real time, because a manual clock may never advance. The timer cannot do
@@ -52,18 +52,14 @@ impl Watchdog {
         }
     }
 
-    /// Watches `queue` until it has no followers. This passes the watchdog's job to `spawn`, unless
+    /// Watches `queue` until it is empty. This passes the watchdog's job to `spawn`, unless
     /// an earlier call has started it.
     pub(super) fn watch(
         &self,
         queue: &Arc<WaitQueue>,
         spawn: impl FnOnce(WatchdogJob) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        if queue.is_watched() {
-            return Ok(());
-        }
-
-        // Other followers rely on a queue that is watched, so the task must exist by then.
+        // Other waiters rely on a queue that is watched, so the task must exist by then.
         self.start(spawn)?;
 
         if queue.watch(&self.list) {

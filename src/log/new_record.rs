@@ -17,6 +17,9 @@ pub(crate) struct NewRecord<'a> {
     timestamp: Option<Timestamp>,
     /// The limit that has refused the record in the last attempt that found the log full.
     pub(crate) reached_limit: Limit,
+    /// Whether the record has been appended after an arming, and the log then stays at
+    /// [`Limit::Capacity`] until its commit waiters are woken.
+    pub(crate) has_filled_log: bool,
 }
 
 /// The limit that keeps a record out of a full log.
@@ -55,7 +58,13 @@ impl<'a> NewRecord<'a> {
             pending,
             timestamp,
             reached_limit: Limit::Capacity,
+            has_filled_log: false,
         }
+    }
+
+    #[cfg(feature = "async")]
+    pub(crate) fn timestamp(&self) -> Option<Timestamp> {
+        self.timestamp
     }
 
     pub(super) fn push(&mut self) -> Option<u64> {

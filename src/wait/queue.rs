@@ -1,338 +1,520 @@
-//! A queue of waiters that all wait for the same condition, so that one can watch it for all.
+//! A queue of waiters that all wait for room, and share one entry in the [`WaitList`] that announces it.
 //!
-//! The *leader* waits in a [`WaitList`], as a waiter without a queue does. The *followers* sleep in
-//! the queue, in the order of their arrival. A thread that changes the condition therefore wakes
-//! one waiter, and never takes the queue's lock.
+//! A wake-up of that entry is a *signal*. A waiter is asleep or awake, and keeps its position in either
+//! case. One that the queue has woken has a *turn*: the sleepers rely on it to *check* for room, or to leave.
+//! The queue is *full* from a check that has found no room, or has taken the last slot, until the next signal.
 //!
-//! The queue decides only who is woken. It reserves nothing, and any waiter may check the condition
-//! at any time.
+//! The queue decides only who is woken, and who checks. It reserves nothing, so a thread that does not wait
+//! in it can take any room.
 //!
 //! # Protocol
 //!
-//! 1. Before each check, a waiter calls [`Place::enter`]. It becomes the leader if there is none,
-//!    and a follower if another waiter is the leader.
-//! 2. The leader checks the condition with a waker that also tells the queue when it is woken. If
-//!    the check fails, it calls [`Place::report_sleep`].
-//! 3. A follower whose check fails makes sure that the watchdog [watches](WaitQueue::watch) the
-//!    queue, and sleeps until it is woken.
-//! 4. A waiter leaves by dropping its [`Place`], whatever the reason. Unless it was a sleeping
-//!    follower, it removes the first [`WAKE_ON_LEAVE`] followers and wakes them. The first becomes
-//!    the leader if there is none. Those whose checks fail return to their old positions.
-//! 5. The watchdog calls [`Watched::inspect`]. A leader is *overdue* from its appointment or
-//!    wake-up until its next report. If it is overdue in two consecutive inspections, the watchdog
-//!    replaces it as if it had left. The number of followers that it wakes doubles each time, until
-//!    a leader reports or leaves.
+//! 1. A waiter [enters](WaitQueue::enter) at the end. It sleeps without a check, unless it is alone in a
+//!    queue that is not full.
+//! 2. A signal makes the queue not full. If the lock is taken, the signal leaves that to the lock's holder,
+//!    so a thread that makes room never waits.
+//! 3. If the queue is not full and no waiter has a turn, the thread that unlocks it wakes the first sleeper.
+//! 4. A waiter that runs calls [`Place::begin_check`], which arms the entry. A sleeper that runs without
+//!    having been woken may check only if it is next.
+//! 5. If the check finds no room, the waiter calls [`Place::sleep`]. If that sleep has a time limit, the
+//!    waiter sets an alarm of its own, and the queue is full only until any waiter leaves.
+//! 6. Otherwise the waiter [leaves](Place::leave) and says how much room is left. It wakes up to
+//!    [`WAKE_ON_LEAVE`] sleepers for that. A waiter that gives up just drops its [`Place`].
+//! 7. The watchdog calls [`Watched::inspect`]. The queue is *overdue* while it has waiters and is not full,
+//!    or its time limit has passed. If it is overdue in two consecutive inspections, the watchdog ends all
+//!    turns and wakes sleepers. Their number doubles each time, until a waiter uses its turn. Passing `n`
+//!    suspended waiters therefore takes about log2(`n`) inspections.
 //!
 //! # Invariants
 //!
-//! 1. If there are followers, there is a leader, and it is not one of them.
-//! 2. The leader is overdue, or the condition has not changed since its last check. The wait list
-//!    guarantees this, because the leader's waker sets `is_leader_woken`.
-//! 3. While a follower sleeps and the leader is overdue, the watchdog is about to inspect the
-//!    queue. Whatever makes the leader overdue then executes a fence and wakes the watchdog, which
-//!    arms its waker and executes a fence before its last inspection.
+//! 1. While the queue is full, its entry is armed or a signal is on its way. A check counts only if the queue
+//!    has had no signal since it armed the entry, and a wait list disarms an entry only after waking it.
+//! 2. While a waiter sleeps, the queue is full or a waiter has a turn. Step 3 restores this after each change.
+//! 3. A signal that has found the lock taken is delivered by a later holder. Both sides execute a fence
+//!    between their store and their load.
+//! 4. While a waiter is behind another and the queue is overdue, the watchdog is about to inspect it. The
+//!    thread that unlocks the queue wakes the watchdog if that would sleep for too long, and the watchdog arms
+//!    its waker before it locks the queue for its last inspection.
 //!
-//! If the condition holds, the leader therefore runs or is replaced, and either wakes a follower.
-//! Passing `n` suspended waiters takes about log2(`n`) inspections.
+//! # Deadlines
+//!
+//! The tasks share one alarm, which is not later than any of their deadlines. A task that leaves does not
+//! cancel it, so a busy queue sets one alarm in each timeout, instead of one for each wait.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Wake, Waker};
 
-use super::list::WaitList;
+use super::arrivals::Key;
+use super::list::{Arming, Registration, WaitList};
+use super::queue_state::{QueueState, WaiterKind};
 use super::sleep::Sleep;
 use super::watched::Watched;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
-use crate::sync::{ArcCell, Mutex, MutexGuard, unwind};
+use crate::sync::{Mutex, MutexGuard, preemption_point, unwind};
 use crate::time::Timestamp;
 
-/// The number of followers that a waiter wakes when it leaves. With two, the number of running
-/// waiters doubles for as long as their checks succeed. With one, each would have to wait until the
-/// previous one has been scheduled.
+/// The most sleepers that a waiter wakes when it leaves. With two, the number of running waiters doubles for
+/// as long as there is room. With one, each would have to wait until the previous one has been scheduled.
 const WAKE_ON_LEAVE: usize = 2;
-
-/// Identifies a waiter. Tickets are in the order of arrival.
-type Ticket = u64;
 
 #[derive(Default)]
 pub(crate) struct WaitQueue {
-    state: Mutex<State>,
-    /// Whether the leader has been woken since it began its last check.
-    is_leader_woken: AtomicBool,
-    /// Whether `state` had followers when it last changed. This is a hint, and orders nothing.
-    has_followers: std::sync::atomic::AtomicBool,
-    /// The list in which the watchdog sleeps, while it watches this queue. It changes only while
-    /// `state` is locked.
-    watchdog: ArcCell<Option<Arc<WaitList>>>,
+    locked: Mutex<Locked>,
+    /// Whether a signal has found the lock taken. The fences of invariant 3 order all accesses.
+    has_late_signal: AtomicBool,
+    hints: Hints,
 }
 
 #[derive(Default)]
-struct State {
-    leader: Option<Leader>,
-    followers: BTreeMap<Ticket, Waker>,
-    last_ticket: Ticket,
-    /// The number of inspections that have found a leader overdue since one last reported or left.
-    overdue_inspections: u32,
+struct Locked {
+    state: QueueState,
+    /// The shared entry, which the first waiter registers.
+    entry: Option<Registration>,
+    /// The time of the shared alarm.
+    alarm: Option<Timestamp>,
+    /// Present while the watchdog watches the queue.
+    watchdog: Option<Watchdog>,
 }
 
-struct Leader {
-    ticket: Ticket,
-    /// Present if the leader has reported the result of its last check.
-    sleep: Option<Sleep>,
+struct Watchdog {
+    /// The list in which it sleeps.
+    list: Arc<WaitList>,
+    /// When it will inspect the queue if it is not woken.
+    sleep: Sleep,
 }
 
-impl State {
-    /// Returns the leader if it has this ticket.
-    fn leader_with(&mut self, ticket: Ticket) -> Option<&mut Leader> {
-        self.leader
-            .as_mut()
-            .filter(|leader| leader.ticket == ticket)
-    }
+/// Copies of the state when the queue was last unlocked. They order nothing, so loom does not model them.
+#[derive(Default)]
+struct Hints {
+    len: std::sync::atomic::AtomicUsize,
+    has_tasks: std::sync::atomic::AtomicBool,
+    is_full: std::sync::atomic::AtomicBool,
+}
 
-    /// Makes the waiter with `ticket` the leader, unless there is one.
-    fn fill_vacancy(&mut self, ticket: Ticket) {
-        self.leader.get_or_insert(Leader {
-            ticket,
-            sleep: None,
-        });
-    }
+/// A waiter that has just entered a queue, and what it must do before it sleeps.
+pub(crate) struct Entered {
+    pub(crate) place: Place,
+    /// Whether it must make a check.
+    pub(crate) has_turn: bool,
+    /// Whether it must set the shared alarm for its deadline.
+    #[cfg_attr(not(feature = "async"), allow(dead_code))]
+    pub(crate) needs_alarm: bool,
+    /// Whether it must have the watchdog [watch](WaitQueue::watch) the queue.
+    pub(crate) needs_watchdog: bool,
+}
 
-    /// Removes up to `count` followers, which the caller must wake after unlocking.
-    fn take_followers(&mut self, count: usize) -> Vec<Waker> {
-        let mut wakers = Vec::new();
+/// A check for room, for which the queue's entry has been armed and a fence executed.
+#[derive(Clone, Copy)]
+pub(crate) struct Check {
+    pub(crate) arming: Arming,
+    /// The number of signals before the arming.
+    signals: u64,
+}
 
-        while wakers.len() < count {
-            let Some((ticket, waker)) = self.followers.pop_first() else {
-                break;
-            };
-            self.fill_vacancy(ticket);
-            wakers.push(waker);
-        }
-
-        debug_assert!(
-            self.leader.is_some() || self.followers.is_empty(),
-            "invariant 1"
-        );
-        wakers
-    }
+/// The room that a waiter leaves behind.
+#[derive(Clone, Copy)]
+pub(crate) enum Room {
+    /// There are probably at least this many slots.
+    AtLeast(u64),
+    /// This check has found that there is none until the next signal.
+    None(Check),
 }
 
 impl WaitQueue {
-    /// Returns a place for one waiter. Its position is decided when it first enters.
-    pub(crate) fn place(self: &Arc<Self>) -> Place {
-        Place {
-            queue: self.clone(),
-            ticket: None,
-            leader_waker: None,
+    /// Returns the number of waiters that sleep or have a turn. This is a hint, and takes no lock.
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.hints.len.load(Relaxed)
+    }
+
+    /// Returns `true` if a task is among the waiters. This is a hint, and takes no lock.
+    #[inline]
+    pub(crate) fn has_tasks(&self) -> bool {
+        self.hints.has_tasks.load(Relaxed)
+    }
+
+    /// Returns `true` if there is no room until the next signal. This is a hint, and takes no lock.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.hints.is_full.load(Relaxed)
+    }
+
+    /// Adds a waiter (step 1). Every call must pass the same `list`.
+    #[inline]
+    pub(crate) fn enter(
+        self: &Arc<Self>,
+        list: &Arc<WaitList>,
+        kind: WaiterKind,
+        waker: &Waker,
+    ) -> Entered {
+        let waker = waker.clone();
+        let mut locked = self.locked.lock();
+        if locked.entry.is_none() {
+            self.unlock(locked);
+            self.register(list);
+            locked = self.locked.lock();
+        }
+
+        let needs_watchdog = locked.watchdog.is_none() && !locked.state.is_empty();
+        let needs_alarm = kind.deadline() < locked.alarm.unwrap_or(Timestamp::MAX);
+        let key = locked.state.push(kind, waker);
+
+        // By invariant 2, only the new waiter can be due for a turn.
+        let own_waker = locked.state.pass_turn();
+        self.unlock(locked);
+
+        let has_turn = own_waker.is_some();
+        drop_waker(own_waker);
+
+        Entered {
+            place: Place {
+                queue: self.clone(),
+                key: Some(key),
+            },
+            has_turn,
+            needs_alarm,
+            needs_watchdog,
         }
     }
 
-    /// Returns `true` if waiters have recently been sleeping in the queue. This takes no lock.
-    #[cfg(feature = "async")]
-    #[inline]
-    pub(crate) fn has_followers(&self) -> bool {
-        self.has_followers.load(Relaxed)
+    /// Changing a wait list can drop the wakers of others, so that happens without the lock.
+    #[cold]
+    fn register(self: &Arc<Self>, list: &Arc<WaitList>) {
+        let signal = Arc::new(Signal(Arc::downgrade(self)));
+        let mut entry = Some(list.register(signal.into()));
+
+        let mut locked = self.locked.lock();
+        if locked.entry.is_none() {
+            locked.entry = entry.take();
+        }
+        self.unlock(locked);
     }
 
-    /// Unlocks `state` after a change of its followers.
-    fn unlock(&self, state: MutexGuard<'_, State>) {
-        self.has_followers
-            .store(!state.followers.is_empty(), Relaxed);
-    }
+    /// Carries out step 2.
+    fn signal(&self) {
+        if let Some(mut locked) = self.locked.try_lock() {
+            locked.state.count_signal();
+            return self.unlock(locked);
+        }
 
-    /// Returns `true` if the watchdog watches the queue. It continues while there is a follower.
-    pub(crate) fn is_watched(&self) -> bool {
-        self.watchdog.read(Option::is_some)
-    }
+        self.has_late_signal.store(true, Relaxed);
 
-    /// Makes the queue wake `watchdog` whenever it needs an inspection. Returns `false` if it is
-    /// watched already. Otherwise the caller must have the watchdog inspect it.
-    pub(crate) fn watch(&self, watchdog: &Arc<WaitList>) -> bool {
-        let _state = self.state.lock();
-
-        self.watchdog
-            .update(|old| (Some(watchdog.clone()), old.is_none()))
-    }
-
-    /// Makes the watchdog inspect the queue, if it watches it. This takes no lock.
-    fn wake_watchdog(&self) {
-        // Either this thread finds the watchdog armed, or the watchdog sees the caller's change.
-        // Pairs with the fence in `WaitList::arm_and_fence`, and for a queue that has just become
-        // watched, with the one in `WaitList::fence_and_wake`.
+        // Either this thread gets the lock now, or its holder sees the flag. Pairs with
+        // `release_and_fence`.
         fence(SeqCst);
+        self.deliver_late_signals();
+    }
 
-        self.watchdog.read(|watchdog| {
-            if let Some(watchdog) = watchdog {
-                watchdog.wake();
+    #[cold]
+    fn deliver_late_signals(&self) {
+        while let Some(mut locked) = self.locked.try_lock() {
+            if self.has_late_signal.swap(false, Relaxed) {
+                locked.state.count_signal();
             }
+
+            if !self.unlock_once(locked) {
+                return;
+            }
+        }
+    }
+
+    /// Unlocks the queue, and restores its invariants. No thread may just drop the guard.
+    #[inline]
+    fn unlock(&self, locked: MutexGuard<'_, Locked>) {
+        if self.unlock_once(locked) {
+            self.deliver_late_signals();
+        }
+    }
+
+    /// Carries out step 3, and returns `true` if a signal has found the lock taken.
+    fn unlock_once(&self, mut locked: MutexGuard<'_, Locked>) -> bool {
+        let next = locked.state.pass_turn();
+        let watchdog = locked.late_watchdog();
+
+        let Locked { state, .. } = &*locked;
+        let hints = &self.hints;
+        hints.len.store(state.len(), Relaxed);
+        hints.has_tasks.store(state.has_tasks(), Relaxed);
+        hints.is_full.store(state.is_full_until_signal(), Relaxed);
+        let has_late_signal = self.release_and_fence(locked);
+
+        // The watchdog comes first, because the sleeper's waker is user code and may block.
+        if let Some(watchdog) = watchdog {
+            watchdog.wake();
+        }
+        wake(next);
+
+        has_late_signal
+    }
+
+    /// Releases the lock, and returns `true` if a signal has found it taken.
+    #[inline]
+    fn release_and_fence(&self, locked: MutexGuard<'_, Locked>) -> bool {
+        preemption_point();
+        drop(locked);
+
+        // Either this thread sees the flag, or the signal finds the lock free. Pairs with `signal`. After an
+        // arming, this also pairs with the fence in `WaitList::fence_and_wake`.
+        fence(SeqCst);
+        self.has_late_signal.load(Relaxed)
+    }
+
+    /// Makes the queue wake `watchdog` whenever it needs an inspection. Returns `false` if it is watched
+    /// already. Otherwise the caller must have the watchdog inspect it.
+    pub(crate) fn watch(&self, watchdog: &Arc<WaitList>) -> bool {
+        let mut locked = self.locked.lock();
+        let is_new = locked.watchdog.is_none();
+
+        locked.watchdog.get_or_insert_with(|| Watchdog {
+            list: watchdog.clone(),
+            sleep: Sleep::UNTIL_RECHECK,
         });
+        self.unlock(locked);
+        is_new
+    }
+}
+
+/// The [shared alarm](self#deadlines).
+#[cfg(feature = "async")]
+impl WaitQueue {
+    /// Returns `true` if the caller must arrange a call of [`expire`](Self::expire) at `time`, because no
+    /// alarm is that early.
+    pub(crate) fn request_alarm(&self, time: Timestamp) -> bool {
+        let mut locked = self.locked.lock();
+        let is_needed = locked.alarm.is_none_or(|alarm| time < alarm);
+
+        if is_needed {
+            locked.alarm = Some(time);
+        }
+        self.unlock(locked);
+        is_needed
+    }
+
+    /// Wakes the tasks whose deadlines are not after `now`, because the alarm for `time` has gone off. Returns
+    /// the time at which the caller must call this again.
+    pub(crate) fn expire(&self, time: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let mut locked = self.locked.lock();
+
+        // An earlier alarm has replaced this one.
+        if locked.alarm != Some(time) {
+            self.unlock(locked);
+            return None;
+        }
+
+        let (wakers, next) = locked.state.expire(now);
+        locked.alarm = next;
+        self.unlock(locked);
+
+        wakers.into_iter().map(Some).for_each(wake);
+        next
+    }
+}
+
+impl Locked {
+    /// Arms the entry. The caller must unlock the queue, which executes a fence, before it makes the check.
+    #[inline]
+    fn arm(&mut self) -> Check {
+        let entry = self.entry.as_mut().expect("a waiter has entered");
+
+        Check {
+            arming: entry.arm(),
+            signals: self.state.signals(),
+        }
+    }
+
+    /// Returns the list of the watchdog if it must be woken (invariant 4).
+    #[inline]
+    fn late_watchdog(&mut self) -> Option<Arc<WaitList>> {
+        let watchdog = self.watchdog.as_mut()?;
+        if watchdog.sleep.recheck {
+            return None;
+        }
+
+        let needed = self.state.time_to_inspection();
+        if !needed.recheck && needed.until >= watchdog.sleep.until {
+            return None;
+        }
+
+        watchdog.sleep = Sleep::UNTIL_RECHECK;
+        Some(watchdog.list.clone())
     }
 }
 
 impl Watched for Arc<WaitQueue> {
-    /// Replaces the leader if it has been overdue for too long (step 5). The watchdog stops
-    /// watching a queue that has no followers.
+    /// Carries out step 7. The watchdog stops watching a queue that is empty.
     fn inspect(&self, now: Timestamp) -> Option<Sleep> {
-        let mut state = self.state.lock();
+        let mut locked = self.locked.lock();
+        let (wakers, sleep) = locked.state.inspect(now);
 
-        if state.followers.is_empty() {
-            self.watchdog.update(|_| (None, ()));
-            state.overdue_inspections = 0;
-            return None;
+        if locked.state.is_empty() {
+            locked.watchdog = None;
         }
+        let sleep = locked.watchdog.as_mut().map(|watchdog| {
+            watchdog.sleep = sleep;
+            sleep
+        });
+        self.unlock(locked);
 
-        let leader = state.leader.as_ref().expect("invariant 1");
-        if let Some(sleep) = leader.sleep {
-            // Relaxed: the fences of invariant 3 order this load.
-            let is_woken = self.is_leader_woken.load(Relaxed);
-            let has_ended = sleep.until != Timestamp::MAX && now >= sleep.until;
-
-            if !is_woken && !has_ended && !sleep.recheck {
-                return Some(sleep);
-            }
-        }
-
-        // The first inspection may come right after the wake-up, so it replaces no leader.
-        let earlier_inspections = state.overdue_inspections;
-        state.overdue_inspections += 1;
-
-        if earlier_inspections > 0 {
-            state.leader = None;
-            let wakers = state.take_followers(2_usize.saturating_pow(earlier_inspections));
-
-            self.unlock(state);
-            wake_all(wakers);
-        }
-
-        Some(Sleep::UNTIL_RECHECK)
+        wakers.into_iter().map(Some).for_each(wake);
+        sleep
     }
 }
 
-fn wake_all(wakers: Vec<Waker>) {
-    for waker in wakers {
+#[inline]
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
         unwind::contain(|| waker.wake());
     }
 }
 
-/// A waiter's position in a [`WaitQueue`]. Dropping this leaves the queue (step 4).
+#[inline]
+fn drop_waker(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        unwind::drop_contained(waker);
+    }
+}
+
+/// A waiter's position in a [`WaitQueue`]. Dropping this leaves the queue.
 pub(crate) struct Place {
     queue: Arc<WaitQueue>,
-    /// Present once the waiter has entered.
-    ticket: Option<Ticket>,
-    /// Present once the waiter has been the leader. The `Waker` is made from the `Arc`.
-    leader_waker: Option<(Arc<LeaderWaker>, Waker)>,
+    /// `None` once the waiter has left.
+    key: Option<Key>,
 }
 
 impl Place {
-    /// Begins a check of the condition (step 1).
-    ///
-    /// The leader gets the waker that it must arm in the wait list. A follower gets `None`, and the
-    /// queue will wake `waker` when its turn comes.
-    pub(crate) fn enter(&mut self, waker: &Waker) -> Option<&Waker> {
-        // Cloning and dropping a waker run user code, so they happen outside the lock.
-        let waker = waker.clone();
-        let mut state = self.queue.state.lock();
-
-        let ticket = *self.ticket.get_or_insert_with(|| {
-            state.last_ticket += 1;
-            state.last_ticket
-        });
-        state.fill_vacancy(ticket);
-
-        let Some(leader) = state.leader_with(ticket) else {
-            let replaced = state.followers.insert(ticket, waker);
-            self.queue.unlock(state);
-
-            unwind::drop_contained(replaced);
-            return None;
-        };
-
-        // Relaxed: arming the waker orders this store before that of the next wake-up.
-        self.queue.is_leader_woken.store(false, Relaxed);
-        leader.sleep = None;
-
-        debug_assert!(!state.followers.contains_key(&ticket), "invariant 1");
-        drop(state);
-
-        Some(self.leader_waker(waker))
+    fn key(&self) -> Key {
+        self.key.expect("the waiter has not left")
     }
 
-    /// Returns a waker that forwards to `waiter`. It is the same one for as long as `waiter` is, so
-    /// that the leader can keep its entry in the wait list.
-    fn leader_waker(&mut self, waiter: Waker) -> &Waker {
-        self.leader_waker
-            .take_if(|(current, _)| !current.waiter.will_wake(&waiter));
-
-        let (_, waker) = self.leader_waker.get_or_insert_with(|| {
-            let queue = self.queue.clone();
-            let new = Arc::new(LeaderWaker { queue, waiter });
-            (new.clone(), Waker::from(new))
-        });
-        waker
-    }
-
-    /// Reports that the waiter, which has entered as the leader, has found the condition false.
-    pub(crate) fn report_sleep(&self, sleep: Sleep) {
-        let ticket = self.ticket.expect("the waiter has entered");
-        let mut state = self.queue.state.lock();
-
-        // A leader that has been replaced is still in the wait list, and enters again when woken.
-        let Some(leader) = state.leader_with(ticket) else {
-            return;
-        };
-        leader.sleep = Some(sleep);
-        state.overdue_inspections = 0;
-        drop(state);
-
-        // The leader becomes overdue at the end of this sleep.
-        if sleep != Sleep::UNTIL_WOKEN {
-            self.queue.wake_watchdog();
+    /// Carries out step 4. If the waiter must go on sleeping, the queue will wake `waker` when its turn comes.
+    #[inline]
+    pub(crate) fn begin_check(&self, waker: &Waker) -> Option<Check> {
+        let key = self.key();
+        let mut locked = self.queue.locked.lock();
+        if !locked.state.has_turn(key) {
+            return self.begin_check_without_turn(locked, waker);
         }
+
+        // Another waiter may have armed the entry only a moment ago, so this arming counts as a new one.
+        let check = Check {
+            arming: Arming::New,
+            ..locked.arm()
+        };
+
+        // The state has not changed, so there is no invariant to restore.
+        if self.queue.release_and_fence(locked) {
+            self.queue.deliver_late_signals();
+        }
+        Some(check)
+    }
+
+    /// Carries out step 4 for a waiter that has not been woken, or whose turn has ended.
+    #[cold]
+    fn begin_check_without_turn(
+        &self,
+        mut locked: MutexGuard<'_, Locked>,
+        waker: &Waker,
+    ) -> Option<Check> {
+        let key = self.key();
+        if !locked.state.may_check(key) {
+            self.replace_waker(locked, waker);
+            return None;
+        }
+
+        let old_waker = locked.state.give_turn(key);
+        let mut check = locked.arm();
+        self.queue.unlock(locked);
+
+        // If the entry is still armed, a sleeper has either waited for its recheck, or none was needed.
+        if old_waker.is_none() {
+            check.arming = Arming::New;
+        }
+        drop_waker(old_waker);
+        Some(check)
+    }
+
+    /// Makes the queue wake `waker` in place of the sleeper's last one, and unlocks it.
+    fn replace_waker(&self, mut locked: MutexGuard<'_, Locked>, waker: &Waker) {
+        let key = self.key();
+        let is_current = locked.state.will_wake(key, waker);
+        self.queue.unlock(locked);
+        if is_current {
+            return;
+        }
+
+        let waker = waker.clone();
+        let mut locked = self.queue.locked.lock();
+        let replaced = locked.state.replace_waker(key, waker);
+        self.queue.unlock(locked);
+
+        match replaced {
+            Ok(old) => drop_waker(Some(old)),
+            // The wake-up has gone to the old waker in the meantime.
+            Err(new) => wake(Some(new)),
+        }
+    }
+
+    /// Reports that `check` has found no room (step 5). The queue will wake `waker` when its turn comes.
+    pub(crate) fn sleep(&self, check: Check, sleep: Sleep, waker: &Waker) {
+        let key = self.key();
+        let waker = waker.clone();
+        let mut locked = self.queue.locked.lock();
+
+        locked.state.sleep(key, waker);
+        locked.state.report_failure(key, check.signals, sleep);
+        self.queue.unlock(locked);
+    }
+
+    /// Leaves the queue after a success (step 6).
+    #[inline]
+    pub(crate) fn leave(mut self, room: Room) {
+        self.remove(room);
+    }
+
+    #[inline]
+    fn remove(&mut self, room: Room) {
+        let Some(key) = self.key.take() else { return };
+        let mut locked = self.queue.locked.lock();
+        let own_waker = locked.state.remove(key);
+
+        match room {
+            Room::None(check) => {
+                locked.state.report_last_slot(check.signals);
+                self.queue.unlock(locked);
+            }
+            Room::AtLeast(room) => {
+                let mut wakers = [const { None }; WAKE_ON_LEAVE];
+                wakers.fill_with(|| locked.state.offer(room));
+                self.queue.unlock(locked);
+
+                wakers.into_iter().for_each(wake);
+            }
+        }
+        drop_waker(own_waker);
     }
 }
 
 impl Drop for Place {
+    #[inline]
     fn drop(&mut self) {
-        let Some(ticket) = self.ticket else { return };
-        let mut state = self.queue.state.lock();
-
-        // A sleeping follower has no wake-up to pass on.
-        if let Some(waker) = state.followers.remove(&ticket) {
-            self.queue.unlock(state);
-            unwind::drop_contained(waker);
-            return;
+        if self.key.is_some() {
+            self.remove(Room::AtLeast(0));
         }
-
-        if state.leader_with(ticket).is_some() {
-            state.leader = None;
-            state.overdue_inspections = 0;
-        }
-        let wakers = state.take_followers(WAKE_ON_LEAVE);
-        self.queue.unlock(state);
-
-        // The watchdog comes first, because the wakers are user code and may block.
-        self.queue.wake_watchdog();
-        wake_all(wakers);
     }
 }
 
-/// Wakes the leader, and makes it overdue.
-struct LeaderWaker {
-    queue: Arc<WaitQueue>,
-    waiter: Waker,
-}
+/// The waker of the shared entry. It is weak, because the queue owns that entry.
+struct Signal(Weak<WaitQueue>);
 
-impl Wake for LeaderWaker {
+impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // Relaxed: the fence in `wake_watchdog` orders this store.
-        self.queue.is_leader_woken.store(true, Relaxed);
-        self.queue.wake_watchdog();
-
-        self.waiter.wake_by_ref();
+        if let Some(queue) = self.0.upgrade() {
+            queue.signal();
+        }
     }
 }

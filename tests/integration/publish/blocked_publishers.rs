@@ -140,7 +140,7 @@ fn publishers_proceed_in_order_after_a_few_polls_each() -> TestResult {
             publishers.run_until_idle();
         }
 
-        // The publish that completes a turn of 1,024 records may yield to the next one.
+        // A publish that finds the budget spent yields to those that have been woken with it.
         assert_eq!(publishers.published.len() as u64, PUBLISHERS);
         for (position, value) in (0..).zip(&publishers.published) {
             assert!(value.abs_diff(position) <= 64, "{value} at {position}");
@@ -291,14 +291,14 @@ fn publisher_passes_suspended_ones_in_a_logarithmic_number_of_inspections() -> T
         }
         assert_eq!(publishers.published, [suspended]);
 
-        // The suspended publishers have lost their positions, so they cause no further delay.
+        // The suspended publishers have lost their turns, so they cause no further delay.
         simulator.run_until_idle();
         publishers.run_from(suspended);
         free(&mut consumer, 1);
         publishers.run_from(suspended);
         assert_eq!(publishers.published, [suspended, suspended + 1]);
 
-        // They regain them when they are polled again.
+        // They wait at their old positions when they are polled again.
         for value in (0..suspended).rev() {
             publishers.poll(value);
         }

@@ -12,3 +12,4 @@ mod reserved_batches;
 mod routing;
 mod single_producer;
 mod sink;
+mod taking_turns;
