@@ -70,6 +70,21 @@ const FEATURES: &[(&str, Uses)] = &[
     ("publish that waits for the disk", |s, _, call| {
         s.confirms && call.op == Op::Poll(Wait::Publish)
     }),
+    ("publish behind another", |s, history, call| {
+        let first_has_waited =
+            |it: &Call| it.op == Op::Poll(Wait::Publish) && it.result == Seen::Pending;
+
+        !s.confirms
+            && call.op == Op::Poll(Wait::SecondPublish)
+            && history.has_call(first_has_waited)
+    }),
+    (
+        "dropped publish",
+        |_, _, call| matches!(call.op, Op::Cancel(wait) if Wait::PUBLISHES.contains(&wait)),
+    ),
+    ("token of a waiting publish", |_, _, call| {
+        call.op == Op::CancelToken
+    }),
     ("close of a durable topic", |s, _, call| {
         s.kind == TopicKind::Durable && call.op == Op::Poll(Wait::Close)
     }),

@@ -160,6 +160,8 @@ impl<'a> Menu<'a> {
         let is_shared = !settings.is_single_producer;
         let waiting = self.rare(Rare::WaitingPublish, 8) + when(settings.confirms, 16);
         let waiting = when(is_shared, waiting);
+        let behind_another = when(self.world.is_waiting(Wait::Publish), 12);
+        let waits_with_token = self.world.is_waiting(Wait::PublishWithToken);
 
         // The publish of a delayed record would wait for a writer that no thread runs.
         let delayed = when(is_shared && !settings.confirms, self.rare(Rare::Delay, 8));
@@ -168,6 +170,9 @@ impl<'a> Menu<'a> {
             (14, Op::Publish(1)),
             (6, Op::Publish(self.random.among(2..=3))),
             (waiting, Op::Poll(Wait::Publish)),
+            (behind_another, Op::Poll(Wait::SecondPublish)),
+            (behind_another, Op::Poll(Wait::PublishWithToken)),
+            (when(waits_with_token, 6), Op::CancelToken),
             (delayed, Op::PublishDelayed(Due::Now)),
             (delayed, Op::PublishDelayed(Due::AtNextAdvance)),
         ]);

@@ -2,7 +2,7 @@
 
 use super::menu::Menu;
 use crate::scenario::{
-    GroupSettings, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Then, TopicKind,
+    GroupSettings, Job, MemberId, MemberOp, Op, Outcome, Settlement, TableOp, Then, TopicKind, Wait,
 };
 
 pub(super) fn draw_and_run(menu: &mut Menu<'_>) -> Vec<Op> {
@@ -30,6 +30,10 @@ pub(super) fn draw_and_run(menu: &mut Menu<'_>) -> Vec<Op> {
         prefix.lap();
     } else if prefix.menu.random.percent(70) {
         prefix.pass_records_along();
+    }
+
+    if prefix.can_block() && prefix.menu.random.percent(20) {
+        prefix.let_publishers_wait();
     }
 
     // A linger begins only when its member looks for records.
@@ -160,6 +164,23 @@ impl Prefix<'_, '_> {
             let max = random.among(1..=2);
 
             self.run(Op::Member(id, MemberOp::Work(max, then)));
+        }
+    }
+
+    fn can_block(&self) -> bool {
+        let settings = &self.menu.world.settings;
+
+        !settings.is_single_producer && settings.kind != TopicKind::Overwrite
+    }
+
+    /// Fills the topic, and starts some publishes that wait for room.
+    fn let_publishers_wait(&mut self) {
+        let settings = &self.menu.world.settings;
+        self.publish(settings.capacity * settings.partitions as usize);
+
+        let count = self.menu.random.among(1..=Wait::PUBLISHES.len());
+        for &wait in &Wait::PUBLISHES[..count] {
+            self.run(Op::Poll(wait));
         }
     }
 

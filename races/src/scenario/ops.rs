@@ -14,6 +14,8 @@ pub(crate) enum Op {
     Poll(Wait),
     /// Drops that future.
     Cancel(Wait),
+    /// Cancels the token of [`Wait::PublishWithToken`].
+    CancelToken,
     TopicStats,
     /// Settles records with the receipt at this index. Receipts are numbered as they are detached.
     Receipt(usize, Settlement),
@@ -65,6 +67,9 @@ pub(crate) enum Due {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Wait {
     Publish,
+    /// Another publish, so that two can wait in one queue.
+    SecondPublish,
+    PublishWithToken,
     Drain,
     Flush,
     UntilDone,
@@ -73,8 +78,13 @@ pub(crate) enum Wait {
 }
 
 impl Wait {
-    pub(crate) const ALL: [Self; 5] = [
+    pub(crate) const PUBLISHES: [Self; 3] =
+        [Self::Publish, Self::SecondPublish, Self::PublishWithToken];
+
+    pub(crate) const ALL: [Self; 7] = [
         Self::Publish,
+        Self::SecondPublish,
+        Self::PublishWithToken,
         Self::Drain,
         Self::Flush,
         Self::UntilDone,

@@ -60,6 +60,7 @@ pub(crate) struct World {
     /// blocking receives once the race is over.
     tokens: RefCell<Vec<(MemberId, usize, CancellationToken)>>,
     is_released: Cell<bool>,
+    publish_token: CancellationToken,
     background: Background,
     broker: Broker,
     environment: Arc<Environment>,
@@ -143,6 +144,7 @@ impl World {
             topic,
             tokens: RefCell::default(),
             is_released: Cell::new(false),
+            publish_token: CancellationToken::new(),
             background,
             broker,
             environment,
@@ -186,6 +188,10 @@ impl World {
             Op::TakeDelayed => self.take_delayed(),
             Op::Poll(wait) => self.poll_wait(wait),
             Op::Cancel(wait) => self.cancel_wait(wait),
+            Op::CancelToken => {
+                self.publish_token.cancel();
+                Seen::Done
+            }
             Op::TopicStats => self.check_topic_stats(),
             Op::Receipt(index, settlement) => self.settle_receipt(index, settlement),
             Op::Member(member, op) => self.run_member(member, op),

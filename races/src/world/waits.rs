@@ -5,7 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ringlog::time::Clock;
-use ringlog::{CloseError, CloseReport};
+use ringlog::{CloseError, CloseReport, Topic};
 
 use super::clock::PERIOD;
 use super::config::GROUP_NAMES;
@@ -13,6 +13,7 @@ use super::publishing::publish_async;
 use super::waiter::{Status, Waiter};
 use super::{TOPIC, World};
 use crate::history::{self, Closed, Seen};
+use crate::payload::Payload;
 use crate::scenario::Wait;
 
 type Call = Pin<Box<dyn Future<Output = Seen>>>;
@@ -58,7 +59,10 @@ impl World {
         let start = history::now();
 
         match wait {
-            Wait::Publish => self.begin_waiting_publish(),
+            Wait::Publish | Wait::SecondPublish => self.begin_waiting_publish(topic),
+            Wait::PublishWithToken => {
+                self.begin_waiting_publish(topic.with_cancellation(self.publish_token.clone()))
+            }
             Wait::Flush => self.begin_flush(),
             Wait::Drain => Box::pin(async move {
                 let result = broker.drain_async(Duration::MAX).await;
@@ -74,8 +78,7 @@ impl World {
         }
     }
 
-    fn begin_waiting_publish(&self) -> Call {
-        let topic = self.topic.clone();
+    fn begin_waiting_publish(&self, topic: Topic<Payload>) -> Call {
         let store = self.environment.store.clone();
         let store = store.filter(|_| self.settings.confirms);
 
