@@ -30,6 +30,8 @@ mod receive;
 mod rounds;
 mod scenario;
 mod table;
+#[cfg(feature = "async")]
+mod waiting;
 
 use std::env;
 use std::mem::ManuallyDrop;

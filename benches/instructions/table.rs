@@ -15,6 +15,8 @@ use crate::asynchronous;
 #[cfg(feature = "async")]
 use crate::queues::{self, Queue};
 use crate::scenario::Scenario;
+#[cfg(feature = "async")]
+use crate::waiting;
 use crate::{backlog, dropping, growth, handlers, publish, receive};
 
 /// Returns the scenarios that this build measures.
@@ -229,12 +231,19 @@ const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("backlog, stream", 525.0, asynchronous::stream_on_backlog),
     Scenario::growth(
         "growth, publishers, 64 slots freed",
-        11.94,
+        6.1,
         |broker, tasks| asynchronous::blocked_publishers(broker, tasks, 64),
     ),
-    Scenario::growth("growth, publishers, 1 slot freed", 1.78, |broker, tasks| {
+    Scenario::growth("growth, publishers, 1 slot freed", 1.05, |broker, tasks| {
         asynchronous::blocked_publishers(broker, tasks, 1)
     }),
+    Scenario::new("publish_async", 237.0, waiting::publish_with_room),
+    Scenario::new(
+        "1,000 publishers, 1 slot",
+        4080.0,
+        waiting::publish_to_one_slot,
+    ),
+    Scenario::growth("growth, cancelled publish", 1.05, waiting::cancel_publish),
     Scenario::growth(
         "growth, idle async members",
         1.25,

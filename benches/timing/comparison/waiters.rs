@@ -1,16 +1,26 @@
 //! Many tokio tasks that wait for capacity or for a record.
 
+use std::borrow::Borrow;
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 
-use ringlog::{Consumer, Topic};
-use ringlog_benches::{Payload, Verifier, payload, payloads, verify};
+use ringlog::{Broker, Consumer, GroupConfig, Topic, TopicConfig};
+use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, payloads, verify};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{self, JoinSet, coop};
 
 use crate::runner::handlers::work;
 use crate::runner::harness::{Sample, Setup, Stopwatch};
 use crate::tasks::{self, Budget, Scheduler, Tasks};
+
+/// The form in which a queue holds a payload: as it is, or in a box.
+pub(crate) trait Held:
+    From<Payload> + Borrow<Payload> + Clone + Send + Sync + 'static
+{
+}
+
+impl Held for Payload {}
+impl Held for Box<Payload> {}
 
 /// The sending side of an async queue.
 pub(crate) trait Sender: Clone + Send + Sync + 'static {
@@ -34,7 +44,7 @@ pub(crate) struct Ends<S, R> {
     sender: S,
     receivers: Vec<R>,
     /// A channel closes with its last sender, but a topic only with its broker.
-    broker: Option<ringlog::Broker>,
+    broker: Option<Broker>,
     budget: Budget,
 }
 
@@ -49,31 +59,48 @@ pub(crate) fn ringlog(setup: &Setup) -> Ends<impl Sender + use<>, impl Receiver 
     }
 }
 
-impl Sender for Topic<Payload> {
-    async fn send(&self, value: Payload) -> bool {
-        self.publish_to_async(0, value).await.is_ok()
+/// A topic with one partition and one consumer.
+pub(crate) fn ringlog_of<H: Held>(setup: &Setup) -> Ends<Topic<H>, Consumer<H>> {
+    let broker = Broker::new();
+    let config = TopicConfig::new()
+        .capacity(setup.capacity)
+        .block_when_full(WATCHDOG);
+    let topic = broker.create_topic("topic", config).unwrap();
+    let group = topic.group("group", GroupConfig::earliest()).unwrap();
+
+    Ends {
+        sender: topic,
+        receivers: vec![group.consumer("member").unwrap()],
+        broker: Some(broker),
+        budget: Budget::Default,
     }
 }
 
-impl Receiver for Consumer<Payload> {
+impl<H: Held> Sender for Topic<H> {
+    async fn send(&self, value: Payload) -> bool {
+        self.publish_to_async(0, value.into()).await.is_ok()
+    }
+}
+
+impl<H: Held> Receiver for Consumer<H> {
     async fn receive(&mut self, max: usize, mut handler: impl FnMut(&Payload) + Send) -> bool {
         let Ok(batch) = self.recv_async(max).await else {
             return false;
         };
 
         for record in batch.iter() {
-            handler(&record);
+            handler(H::borrow(&record));
         }
         batch.ack().unwrap();
         true
     }
 }
 
-pub(crate) fn mpsc(
+pub(crate) fn mpsc<H: Held>(
     setup: &Setup,
     budget: Budget,
-) -> Ends<impl Sender + use<>, impl Receiver + use<>> {
-    let (sender, receiver) = mpsc::channel(setup.capacity);
+) -> Ends<impl Sender + use<H>, impl Receiver + use<H>> {
+    let (sender, receiver) = mpsc::channel::<H>(setup.capacity);
     let receiver = Buffered {
         receiver,
         buffer: Vec::with_capacity(setup.capacity),
@@ -86,22 +113,22 @@ pub(crate) fn mpsc(
     }
 }
 
-impl Sender for mpsc::Sender<Payload> {
+impl<H: Held> Sender for mpsc::Sender<H> {
     async fn send(&self, value: Payload) -> bool {
-        Self::send(self, value).await.is_ok()
+        Self::send(self, value.into()).await.is_ok()
     }
 }
 
-struct Buffered {
-    receiver: mpsc::Receiver<Payload>,
-    buffer: Vec<Payload>,
+struct Buffered<H> {
+    receiver: mpsc::Receiver<H>,
+    buffer: Vec<H>,
 }
 
-impl Receiver for Buffered {
+impl<H: Held> Receiver for Buffered<H> {
     async fn receive(&mut self, max: usize, mut handler: impl FnMut(&Payload) + Send) -> bool {
         let count = self.receiver.recv_many(&mut self.buffer, max).await;
         for value in self.buffer.drain(..) {
-            handler(&value);
+            handler(H::borrow(&value));
         }
         count > 0
     }
@@ -212,16 +239,60 @@ impl<S: Sender, R: Receiver> Ends<S, R> {
             assert!(running.try_join_next().is_none(), "a sender has failed");
             running.shutdown().await;
             assert_eq!(received, accepted.lock().unwrap()[..records]);
-            if let Some(broker) = self.broker {
-                // Closing waits for the records that are left in the queue.
-                let closing = task::spawn(tasks::close(broker));
-                while receiver.receive(1, |_| {}).await {}
-                closing.await.unwrap();
-            }
+            close_and_drain(self.broker, &mut receiver).await;
             sample
         };
 
         Tasks::new(Scheduler::CurrentThread, self.budget).block_on(run)
+    }
+
+    /// Tasks send without end to a queue that stays full, because its receiver lets them run after each
+    /// record. With a single slot, it does that by waiting for the next record.
+    pub(crate) fn under_backpressure(mut self, setup: &Setup, scheduler: Scheduler) -> Sample {
+        let senders = setup.senders as u64;
+        let records = setup.records;
+        let warm_up = setup.capacity as u64 + senders;
+        let must_yield = setup.capacity > 1;
+        let mut receiver = self.receivers.remove(0);
+
+        let run = async move {
+            let mut running = JoinSet::new();
+            for index in 0..senders {
+                let sender = self.sender.clone();
+                spawn(&mut running, self.budget, async move {
+                    for value in payloads(index, senders, u64::MAX) {
+                        assert!(sender.send(value).await);
+                    }
+                });
+            }
+
+            let mut next = Vec::from_iter(0..senders);
+            let mut check = |value: &Payload| {
+                let next = &mut next[(value.sequence % senders) as usize];
+                assert_eq!(*value, payload(*next));
+                *next += senders;
+            };
+
+            let mut stopwatch = Stopwatch::start();
+            for n in 0..warm_up + records {
+                if n == warm_up {
+                    stopwatch = Stopwatch::start();
+                }
+                assert!(receiver.receive(1, &mut check).await);
+
+                if must_yield {
+                    task::yield_now().await;
+                }
+            }
+            let sample = stopwatch.stop(records);
+
+            assert!(running.try_join_next().is_none(), "a sender has failed");
+            running.shutdown().await;
+            close_and_drain(self.broker, &mut receiver).await;
+            sample
+        };
+
+        Tasks::new(scheduler, self.budget).block_on(run)
     }
 
     /// Sends each record when the one before has been handled, so that all receivers are idle.
@@ -265,6 +336,15 @@ impl<S: Sender, R: Receiver> Ends<S, R> {
         verify(&received, records, 0);
         sample
     }
+}
+
+/// Closes the broker if there is one. That waits for the records that are left in the queue.
+async fn close_and_drain(broker: Option<Broker>, receiver: &mut impl Receiver) {
+    let Some(broker) = broker else { return };
+
+    let closing = task::spawn(tasks::close(broker));
+    while receiver.receive(1, |_| {}).await {}
+    closing.await.unwrap();
 }
 
 fn spawn(set: &mut JoinSet<()>, budget: Budget, task: impl Future<Output = ()> + Send + 'static) {

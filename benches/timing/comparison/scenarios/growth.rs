@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ringlog_benches::Payload;
+
 use super::common::{CROSSBEAM, TOKIO, TOPIC, UNPINNED, against, both_budgets, crossbeam, ringlog};
 use crate::fan_out::{self, Limit};
 use crate::runner::harness::{Receivers, Setup, Traffic};
@@ -38,11 +40,11 @@ fn publisher_tasks(name: &str, senders: usize) -> Scenario {
 
     queues.extend(both_budgets(
         ["tokio mpsc", "tokio mpsc, no budget"],
-        |setup, budget| waiters::mpsc(setup, budget).many_senders(setup, 1),
+        |setup, budget| waiters::mpsc::<Payload>(setup, budget).many_senders(setup, 1),
     ));
     queues.extend(both_budgets(
         ["tokio mpsc, batches", "tokio mpsc, batches, no budget"],
-        |setup, budget| waiters::mpsc(setup, budget).many_senders(setup, 256),
+        |setup, budget| waiters::mpsc::<Payload>(setup, budget).many_senders(setup, 256),
     ));
 
     scenario(
@@ -59,7 +61,7 @@ fn publisher_tasks(name: &str, senders: usize) -> Scenario {
 
 fn blocked_tasks(name: &str, senders: usize) -> Scenario {
     let peers = both_budgets(["tokio mpsc", "tokio mpsc, no budget"], |setup, budget| {
-        waiters::mpsc(setup, budget).blocked_senders(setup)
+        waiters::mpsc::<Payload>(setup, budget).blocked_senders(setup)
     });
 
     // With a single slot, the receiver cannot free a second one before a task has filled the first.

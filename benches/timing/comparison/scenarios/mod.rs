@@ -1,5 +1,6 @@
 //! The scenarios, in sections. Each name starts with its section, so a filter can select one.
 
+mod backpressure;
 mod common;
 mod defaults;
 mod disruptor;
@@ -23,6 +24,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         ("Single records", single_records::all()),
         ("Payloads", payloads::all()),
         ("Growth", growth::all()),
+        ("Backpressure", backpressure::all()),
         ("Retries", retries::all()),
         ("Disruptor, capacity 1,024", disruptor::all(1_024)),
         ("Disruptor, capacity 8,192", disruptor::all(8_192)),
