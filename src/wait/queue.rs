@@ -234,7 +234,7 @@ impl WaitQueue {
 
         let Locked { state, .. } = &*locked;
         let hints = &self.hints;
-        hints.len.store(state.len(), Relaxed);
+        hints.len.store(state.active_waiters(), Relaxed);
         hints.has_tasks.store(state.has_tasks(), Relaxed);
         hints.is_full.store(state.is_full_until_signal(), Relaxed);
         let has_late_signal = self.release_and_fence(locked);

@@ -74,7 +74,7 @@ impl QueueState {
 
     /// Returns the number of waiters that sleep or have a turn.
     #[inline]
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn active_waiters(&self) -> usize {
         self.sleepers + self.turns
     }
 
@@ -319,7 +319,7 @@ impl QueueState {
     #[inline]
     pub(super) fn time_to_inspection(&self) -> Sleep {
         match self.full {
-            _ if self.len() == 0 => Sleep::UNTIL_WOKEN,
+            _ if self.active_waiters() == 0 => Sleep::UNTIL_WOKEN,
             Some(sleep) => sleep,
             None => Sleep::UNTIL_RECHECK,
         }
