@@ -16,12 +16,12 @@ use crate::jetstream::RemoteTopic;
 
 /// The [`Sink`] of [`Topic::into_sink`] and its relatives, for `forward`, `send_all` and `send`.
 ///
-/// It publishes each value as soon as it gets it. Only a value that finds its partition full stays in the sink,
-/// which is not ready until that has been published as by [`Topic::publish_async`].
+/// It publishes each value as soon as it gets it. Only a value that must wait for room or for its turn stays in the
+/// sink, which is not ready until that has been published as by [`Topic::publish_async`].
 ///
 /// A flush waits until all values are in the topic, and on a durable or remote topic until they are stored.
-/// `forward` and `send_all` flush only when their stream has no value ready, so the values share their syncs. A
-/// close flushes, and does not end the topic. Call [`Topic::finish`] for that.
+/// `forward` and `send_all` flush only when their stream has no value ready, so the values share their syncs.
+/// Closing the sink flushes it, and does not end the topic. Call [`Topic::finish`] for that.
 ///
 /// The sink never blocks the thread, and yields to other tasks as `publish_async` does.
 ///
@@ -40,7 +40,8 @@ use crate::jetstream::RemoteTopic;
 /// # Cancel safety
 ///
 /// If a call such as `send` is dropped, a value that waits in the sink stays there, and the next call goes on
-/// publishing it. **Dropping the sink drops that value**, so flush or close it first.
+/// publishing it. **Dropping the sink drops that value**, so flush or close it first. `forward` does neither if
+/// its stream fails, so pass it `&mut sink` in that case.
 #[must_use = "sinks do nothing unless they are polled"]
 pub struct PublishSink<T> {
     /// `None` while `wait` has it.
@@ -48,6 +49,7 @@ pub struct PublishSink<T> {
     wait: Option<Wait<T>>,
     /// Whether a value has been sent to storage since the last flush began.
     needs_flush: bool,
+    spender: budget::Spender,
 }
 
 /// A publish or a flush, which gives the handle back when it ends.
@@ -111,6 +113,7 @@ impl<T> PublishSink<T> {
             handle: Some(handle),
             wait: None,
             needs_flush: false,
+            spender: budget::Spender::default(),
         }
     }
 
@@ -145,7 +148,7 @@ impl<T: Send + Sync + 'static> Sink<T> for PublishSink<T> {
     fn poll_ready(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         ready!(self.poll_wait(cx))?;
 
-        budget::poll_publish(cx.waker(), 1).map(Ok)
+        self.spender.poll_spend(cx.waker(), 1).map(Ok)
     }
 
     #[inline]
@@ -219,7 +222,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # }
     /// ```
     pub fn into_sink(self) -> PublishSink<T> {
-        PublishSink::new(Handle::Topic(self))
+        PublishSink::new(Handle::Topic(self.for_sink()))
     }
 }
 
@@ -227,7 +230,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// Turns the producer into a [sink](PublishSink); see [`Topic::into_sink`]. Dropping that sink ends the
     /// topic, as dropping the producer does. This needs the `async` feature.
     pub fn into_sink(self) -> PublishSink<T> {
-        PublishSink::new(Handle::Producer(self))
+        PublishSink::new(Handle::Producer(self.for_sink()))
     }
 }
 

@@ -40,22 +40,22 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("partition order, handler, 64 available", 27.8, |broker| {
         receive::handler(broker, Partition, 64)
     }),
-    Scenario::new("partition order, after finish", 142.0, |broker| {
+    Scenario::new("partition order, after finish", 138.5, |broker| {
         receive::for_each_after_finish(broker, Partition)
     }),
     Scenario::new("shared order, after finish", 143.0, |broker| {
         receive::for_each_after_finish(broker, Shared)
     }),
-    Scenario::new("shared order, handler, 1 available", 1777.0, |broker| {
+    Scenario::new("shared order, handler, 1 available", 1330.0, |broker| {
         receive::handler(broker, Shared, 1)
     }),
-    Scenario::new("shared order, handler, 64 available", 167.0, |broker| {
+    Scenario::new("shared order, handler, 64 available", 161.0, |broker| {
         receive::handler(broker, Shared, 64)
     }),
-    Scenario::new("key order, handler, 1 available", 2285.0, |broker| {
+    Scenario::new("key order, handler, 1 available", 1875.0, |broker| {
         receive::handler(broker, Key, 1)
     }),
-    Scenario::new("key order, handler, 64 available", 259.0, |broker| {
+    Scenario::new("key order, handler, 64 available", 250.0, |broker| {
         receive::handler(broker, Key, 64)
     }),
     Scenario::new("handler with a lease", 289.0, receive::handler_with_lease),
@@ -71,10 +71,10 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("try_recv + ack, 64 available", 21.0, |broker| {
         receive::consumer(broker, Partition, 64)
     }),
-    Scenario::new("shared order, batch of 64", 42.4, |broker| {
+    Scenario::new("shared order, batch of 64", 34.7, |broker| {
         receive::consumer(broker, Shared, 64)
     }),
-    Scenario::new("key order, batch of 64", 231.0, |broker| {
+    Scenario::new("key order, batch of 64", 220.0, |broker| {
         receive::consumer(broker, Key, 64)
     }),
     Scenario::new("backlog, subscribe, empty", 25.0, |broker| {
@@ -142,10 +142,10 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     Scenario::new("dropping, handler, 64 available", 57.6, |broker| {
         dropping::handler(broker, Partition, 64)
     }),
-    Scenario::new("dropping, shared order, 1 available", 2650.0, |broker| {
+    Scenario::new("dropping, shared order, 1 available", 2160.0, |broker| {
         dropping::handler(broker, Shared, 1)
     }),
-    Scenario::new("dropping, shared order, 64 available", 215.0, |broker| {
+    Scenario::new("dropping, shared order, 64 available", 208.0, |broker| {
         dropping::handler(broker, Shared, 64)
     }),
     Scenario::new("dropping, publish past DropOldest(1)", 1260.0, |broker| {
@@ -156,7 +156,7 @@ const DEFAULT_FEATURES: &[Scenario] = &[
     }),
     Scenario::growth(
         "growth, dropping among members",
-        1.3,
+        1.34,
         dropping::among_members,
     ),
     Scenario::growth(
@@ -164,11 +164,11 @@ const DEFAULT_FEATURES: &[Scenario] = &[
         1.05,
         dropping::beside_idle_groups,
     ),
-    Scenario::growth("growth, sleeping workers", 1.25, growth::sleeping_workers),
-    Scenario::growth("growth, leased keys", 2.11, growth::leased_keys),
+    Scenario::growth("growth, sleeping workers", 1.3, growth::sleeping_workers),
+    Scenario::growth("growth, leased keys", 1.81, growth::leased_keys),
     Scenario::growth("growth, expiring leases", 1.0, growth::expiring_leases),
-    Scenario::growth("growth, busy key with max_age", 2.6, growth::busy_key),
-    Scenario::growth("growth, idle partitions", 2.15, growth::idle_partitions),
+    Scenario::growth("growth, busy key with max_age", 2.1, growth::busy_key),
+    Scenario::growth("growth, idle partitions", 2.26, growth::idle_partitions),
 ];
 
 #[cfg(not(feature = "async"))]
@@ -176,48 +176,48 @@ const ASYNC_FEATURE: &[Scenario] = &[];
 
 #[cfg(feature = "async")]
 const ASYNC_FEATURE: &[Scenario] = &[
-    Scenario::new("run(1), 1 available", 1202.0, |broker| {
+    Scenario::new("run(1), 1 available", 1240.0, |broker| {
         asynchronous::run(broker, 1)
     }),
     Scenario::new("run(1), 64 available", 193.0, |broker| {
         asynchronous::run(broker, 64)
     }),
-    Scenario::new("stream", 623.0, asynchronous::stream),
-    Scenario::new("stream, no destructor", 569.0, |broker| {
+    Scenario::new("stream", 600.0, asynchronous::stream),
+    Scenario::new("stream, no destructor", 520.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Stream, 7_u64)
     }),
-    Scenario::new("stream, destructor", 1220.0, |broker| {
+    Scenario::new("stream, destructor", 1175.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Stream, dropping::payload(7))
     }),
-    Scenario::new("stream, boxed", 1490.0, |broker| {
+    Scenario::new("stream, boxed", 1405.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Stream, Box::new(7_u64))
     }),
-    Scenario::new("run(16), no destructor", 2550.0, |broker| {
+    Scenario::new("run(16), no destructor", 1670.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Run, 7_u64)
     }),
-    Scenario::new("run(16), destructor", 3170.0, |broker| {
+    Scenario::new("run(16), destructor", 2350.0, |broker| {
         asynchronous::take_payloads(broker, asynchronous::Driver::Run, dropping::payload(7))
     }),
-    Scenario::new("queue, run(16)", 9000.0, |broker| {
+    Scenario::new("queue, run(16)", 1715.0, |broker| {
         queues::run(broker, Queue::Plain, 64)
     }),
-    Scenario::new("queue, run(16), 1 available", 9000.0, |broker| {
+    Scenario::new("queue, run(16), 1 available", 2920.0, |broker| {
         queues::run(broker, Queue::Plain, 1)
     }),
-    Scenario::new("queue, run(16), lease", 9000.0, |broker| {
+    Scenario::new("queue, run(16), lease", 1965.0, |broker| {
         queues::run(broker, Queue::Leased, 64)
     }),
-    Scenario::new("queue, run(16), retry", 9000.0, |broker| {
+    Scenario::new("queue, run(16), retry", 2100.0, |broker| {
         queues::run(broker, Queue::WithRetry, 64)
     }),
-    Scenario::new("queue, run(16), key order", 9000.0, |broker| {
+    Scenario::new("queue, run(16), key order", 2025.0, |broker| {
         queues::run(broker, Queue::Keyed, 64)
     }),
-    Scenario::new("queue, run(16), after a stage", 9000.0, |broker| {
+    Scenario::new("queue, run(16), after a stage", 1790.0, |broker| {
         queues::run(broker, Queue::AfterStage, 64)
     }),
-    Scenario::new("queue, stream", 9000.0, queues::stream),
-    Scenario::new("queue, recv_async, 1 available", 9000.0, queues::recv_async),
+    Scenario::new("queue, stream", 1285.0, queues::stream),
+    Scenario::new("queue, recv_async, 1 available", 2265.0, queues::recv_async),
     Scenario::new(
         "backlog, run(1), empty",
         164.0,
@@ -228,7 +228,7 @@ const ASYNC_FEATURE: &[Scenario] = &[
         177.0,
         asynchronous::run_prices_on_backlog,
     ),
-    Scenario::new("backlog, stream", 525.0, asynchronous::stream_on_backlog),
+    Scenario::new("backlog, stream", 517.0, asynchronous::stream_on_backlog),
     Scenario::growth(
         "growth, publishers, 64 slots freed",
         6.1,
@@ -240,13 +240,13 @@ const ASYNC_FEATURE: &[Scenario] = &[
     Scenario::new("publish_async", 237.0, waiting::publish_with_room),
     Scenario::new(
         "1,000 publishers, 1 slot",
-        4080.0,
+        3900.0,
         waiting::publish_to_one_slot,
     ),
     Scenario::growth("growth, cancelled publish", 1.05, waiting::cancel_publish),
     Scenario::growth(
         "growth, idle async members",
-        1.25,
+        1.32,
         asynchronous::idle_members,
     ),
     Scenario::growth("growth, running calls", 2.2, asynchronous::running_calls),

@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use super::batch::record_at;
 use super::handler::{action_for, call, poll_call, span_for_record};
-use super::owned_record::OwnedRecord;
+use super::owned_record::{Metadata, OwnedRecord, Value};
 use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use crate::error::{Failure, SettleError};
@@ -53,7 +53,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> AsyncCall<Fut> {
         self.span = span_for_record(&reader.group, &reader.worker.member, record);
 
         let loan = lender.lend(offset).expect("the record is borrowed");
-        let record = OwnedRecord::lent(record, loan);
+        let record = OwnedRecord::new(Metadata::of(record), Value::Lent(loan));
         let create_future = || {
             self.future.set(Some(handler(record)));
             Ok(())
@@ -147,9 +147,9 @@ impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
     }
 
     /// Ends the call if its lease has expired at `now`.
-    pub(super) fn check_lease(&mut self, now: Timestamp) -> Lease {
+    pub(super) fn check_lease(&mut self, now: Timestamp) -> LeaseCheck {
         let Some(receipt) = &self.receipt else {
-            return Lease::Until(NO_DEADLINE);
+            return LeaseCheck::Until(NO_DEADLINE);
         };
 
         // A wait for capacity may have suspended or renewed the lease.
@@ -157,7 +157,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
             self.deadline = deadline_of(receipt.call_id(), receipt.group());
         }
         if now < self.deadline {
-            return Lease::Until(self.deadline);
+            return LeaseCheck::Until(self.deadline);
         }
 
         self.call.span.mark_expired();
@@ -166,12 +166,12 @@ impl<Fut: Future<Output = Result<(), Failure>>> CallSlot<Fut> {
 
         let partition = receipt.partition();
         self.receipt = None;
-        Lease::Expired { partition }
+        LeaseCheck::Expired { partition }
     }
 }
 
 /// The result of [`CallSlot::check_lease`].
-pub(super) enum Lease {
+pub(super) enum LeaseCheck {
     /// The slot needs no check before this time.
     Until(Timestamp),
     /// The slot is free again. Its record was in this partition.
@@ -203,7 +203,7 @@ fn deadline_of(id: CallId, group: &GroupState) -> Timestamp {
 
 /// Settles a record with the result of its call. If the receipt is fenced, the group has already decided
 /// what happens to the record.
-#[inline(always)]
+#[inline]
 pub(super) fn settle(receipt: &Receipt, result: Result<(), Failure>) {
     let _ = match result {
         Ok(()) => receipt.settle_rest(Action::Ack),

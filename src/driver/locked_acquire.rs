@@ -93,7 +93,7 @@ impl PartitionReader {
         }
 
         loop {
-            let now = self.now_if(self.lease_clock.is_some() || self.member.has_retries);
+            let now = self.now_if(self.has_lease_or_retries());
             let mut supply = Supply {
                 reader: &mut self.reader,
                 upstream: &self.upstream,
@@ -125,6 +125,11 @@ impl PartitionReader {
                 }
             }
         }
+    }
+
+    #[inline]
+    fn has_lease_or_retries(&self) -> bool {
+        self.lease_clock.is_some() || self.member.has_retries
     }
 
     /// Returns the time if it `is_needed`, and otherwise `Timestamp::MAX`.
@@ -283,6 +288,7 @@ impl PartitionReader {
     }
 
     /// Makes the records that the window has delivered the current batch, and reads ahead of them.
+    // Part of the inlined path of `PartitionReader::acquire_in_work_queue`.
     #[inline(always)]
     fn begin_delivery(&mut self, id: DeliveryId, mut offsets: Range<u64>, gap: u64) {
         if gap > 0 {
@@ -296,11 +302,10 @@ impl PartitionReader {
         let is_retry = self.member.is_from_retry_queue || !self.member.failed.is_empty();
         if let Some(max) = self.read_ahead.filter(|_| !is_retry && gap == 0) {
             offsets.end = self.borrow_ahead(offsets.start, max.get());
-            self.needs_time = self.lease_clock.is_some() || self.member.has_retries;
+            self.needs_time = self.has_lease_or_retries();
         }
 
         self.delivery.open(id, offsets);
-        self.delivery.is_read_ahead = self.reads_ahead();
         self.on_fast_path = false;
     }
 

@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 
+use super::receipt::Receipt;
 use super::record::Record;
 use crate::position::Position;
 use crate::ring::Loan;
@@ -12,11 +13,12 @@ use crate::time::Timestamp;
 /// A [`Record`] that a future can keep.
 ///
 /// It dereferences to its value, and displays as that value. [`Consumer::run`](crate::Consumer::run) lends
-/// the topic's own payload through it. Any other one has a clone, as does a clone of it.
+/// the topic's own payload through it. A record from a stream, from `From<Record>` or from `clone` owns a
+/// clone of the payload.
 ///
-/// A lent payload is neither dropped nor overwritten while the record exists, even after its call. It
-/// holds up no publisher, but keeps one page of up to 1,024 slots allocated. To store many values, use
-/// [`into_value`](Self::into_value).
+/// A lent payload is neither dropped nor overwritten while the record exists, even after its call. Publishers
+/// do not wait for it. However, it takes a page of up to 1,024 slots out of use, and keeps the partition's
+/// memory allocated after the topic is gone. To store values, use [`into_value`](Self::into_value).
 ///
 /// # Examples
 ///
@@ -36,34 +38,52 @@ use crate::time::Timestamp;
 /// # Ok::<(), Error>(())
 /// ```
 pub struct OwnedRecord<T> {
-    value: Value<T>,
+    pub(super) value: Value<T>,
+    metadata: Metadata,
+}
+
+/// What a record has besides its value and its topic.
+#[derive(Clone, Copy)]
+pub(super) struct Metadata {
     position: Position,
     attempt: u32,
     gap: u64,
     timestamp: Option<Timestamp>,
 }
 
-enum Value<T> {
-    Lent(Loan<T>),
-    Cloned { value: T, topic: Arc<str> },
-}
-
-impl<T> OwnedRecord<T> {
-    /// Returns `record` with a `loan` of its value.
+impl Metadata {
     #[inline]
-    pub(super) fn lent(record: Record<'_, T>, loan: Loan<T>) -> Self {
-        Self::with_value(record, Value::Lent(loan))
-    }
-
-    #[inline]
-    fn with_value(record: Record<'_, T>, value: Value<T>) -> Self {
+    pub(super) fn of<T>(record: Record<'_, T>) -> Self {
         Self {
-            value,
             position: record.position,
             attempt: record.attempt,
             gap: record.gap,
             timestamp: record.timestamp,
         }
+    }
+}
+
+pub(super) enum Value<T> {
+    Lent(Loan<T>),
+    /// Only in a `Delivery`. The receipt knows the topic's name, which saves a second reference count.
+    Delivered {
+        value: T,
+        receipt: Receipt,
+    },
+    Cloned {
+        value: T,
+        topic: Box<str>,
+    },
+}
+
+// A panic cannot leave a loan or a receipt in a state that the record would show.
+impl<T: UnwindSafe + RefUnwindSafe> UnwindSafe for OwnedRecord<T> {}
+impl<T: RefUnwindSafe> RefUnwindSafe for OwnedRecord<T> {}
+
+impl<T> OwnedRecord<T> {
+    #[inline]
+    pub(super) fn new(metadata: Metadata, value: Value<T>) -> Self {
+        Self { value, metadata }
     }
 
     /// Returns the value.
@@ -71,7 +91,7 @@ impl<T> OwnedRecord<T> {
     pub fn value(&self) -> &T {
         match &self.value {
             Value::Lent(loan) => loan,
-            Value::Cloned { value, .. } => value,
+            Value::Delivered { value, .. } | Value::Cloned { value, .. } => value,
         }
     }
 
@@ -80,10 +100,10 @@ impl<T> OwnedRecord<T> {
         Record {
             value: self.value(),
             topic: self.topic(),
-            position: self.position,
-            attempt: self.attempt,
-            gap: self.gap,
-            timestamp: self.timestamp,
+            position: self.metadata.position,
+            attempt: self.metadata.attempt,
+            gap: self.metadata.gap,
+            timestamp: self.metadata.timestamp,
         }
     }
 
@@ -91,55 +111,48 @@ impl<T> OwnedRecord<T> {
     pub fn topic(&self) -> &str {
         match &self.value {
             Value::Lent(loan) => loan.topic(),
+            Value::Delivered { receipt, .. } => &receipt.group().topic.name,
             Value::Cloned { topic, .. } => topic,
         }
     }
 
     /// Returns the partition and the offset; see [`Record::position`].
     pub fn position(&self) -> Position {
-        self.position
+        self.metadata.position
     }
 
     /// Returns the partition.
     pub fn partition(&self) -> u32 {
-        self.position.partition
+        self.metadata.position.partition
     }
 
     /// Returns the offset in the partition.
     pub fn offset(&self) -> u64 {
-        self.position.offset
+        self.metadata.position.offset
     }
 
     /// Returns the number of this attempt, starting at 1; see [`Record::attempt`].
     pub fn attempt(&self) -> u32 {
-        self.attempt
+        self.metadata.attempt
     }
 
     /// Returns the number of records that were lost before this one; see [`Record::gap`].
     pub fn gap(&self) -> u64 {
-        self.gap
+        self.metadata.gap
     }
 
     /// Returns the time at which the publish began; see [`Record::timestamp`].
     pub fn timestamp(&self) -> Option<Timestamp> {
-        self.timestamp
+        self.metadata.timestamp
     }
 }
 
 impl<T: Clone> OwnedRecord<T> {
-    /// Clones the record's value. `topic` is the name of its topic, which this need not allocate.
-    #[inline]
-    pub(super) fn cloned(record: Record<'_, T>, topic: Arc<str>) -> Self {
-        let value = record.value.clone();
-
-        Self::with_value(record, Value::Cloned { value, topic })
-    }
-
     /// Consumes the record and returns the value. This clones a payload that is lent.
     pub fn into_value(self) -> T {
         match self.value {
             Value::Lent(loan) => T::clone(&loan),
-            Value::Cloned { value, .. } => value,
+            Value::Delivered { value, .. } | Value::Cloned { value, .. } => value,
         }
     }
 }
@@ -154,7 +167,12 @@ impl<T: Clone> Clone for OwnedRecord<T> {
 impl<T: Clone> From<Record<'_, T>> for OwnedRecord<T> {
     /// Clones the record's value.
     fn from(record: Record<'_, T>) -> Self {
-        Self::cloned(record, record.topic.into())
+        let value = Value::Cloned {
+            value: record.value.clone(),
+            topic: record.topic.into(),
+        };
+
+        Self::new(Metadata::of(record), value)
     }
 }
 
@@ -171,10 +189,10 @@ impl<T: fmt::Debug> fmt::Debug for OwnedRecord<T> {
         f.debug_struct("OwnedRecord")
             .field("value", self.value())
             .field("topic", &self.topic())
-            .field("position", &self.position)
-            .field("attempt", &self.attempt)
-            .field("gap", &self.gap)
-            .field("timestamp", &self.timestamp)
+            .field("position", &self.metadata.position)
+            .field("attempt", &self.metadata.attempt)
+            .field("gap", &self.metadata.gap)
+            .field("timestamp", &self.metadata.timestamp)
             .finish()
     }
 }

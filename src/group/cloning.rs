@@ -4,6 +4,7 @@
 //! have both a stream and a later group that may read such results, unless it allows clones. Whichever of
 //! the two comes second is refused. Both checks run under the lock of the topic's groups.
 
+#[cfg(feature = "async")]
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -42,22 +43,13 @@ impl Drop for CloningMember {
 impl GroupState {
     /// Refuses a new group that may read the results of a group with a stream, at any depth.
     pub(crate) fn require_no_stream_upstream(&self) -> Result<(), Error> {
-        let mut reached = Vec::from_iter(&self.settings.upstream);
-        let mut index = 0;
+        let hides_results =
+            |group: &Self| group.streams.load(Relaxed) > 0 && self.may_miss_results_of(group);
 
-        while let Some(&upstream) = reached.get(index) {
-            if upstream.streams.load(Relaxed) > 0 && self.may_miss_results_of(upstream) {
-                return Err(hidden_results("after", upstream, self));
-            }
-
-            for earlier in &upstream.settings.upstream {
-                if !reached.iter().any(|other| Arc::ptr_eq(other, earlier)) {
-                    reached.push(earlier);
-                }
-            }
-            index += 1;
+        match self.find_upstream(hides_results) {
+            Some(upstream) => Err(hidden_results("after", upstream, self)),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     fn may_miss_results_of(&self, upstream: &Self) -> bool {

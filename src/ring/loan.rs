@@ -24,7 +24,6 @@
 
 use std::marker::PhantomData;
 use std::ops::{Deref, Range};
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
@@ -62,6 +61,30 @@ impl Page {
         }
         slots
     }
+
+    /// Marks the page if loans are all that keeps its remaining values.
+    pub(super) fn mark_if_only_lent(&self) {
+        let len = self.array().len() as u64;
+
+        // Relaxed: a base never repeats, so a mark for an earlier lap has no effect.
+        let base = self.base.load(Relaxed);
+        let mut blocks = (base..base + len).step_by(SLOTS_PER_WORD as usize);
+
+        let is_only_lent = |start: u64| {
+            let block = start..start + len.min(SLOTS_PER_WORD);
+            self.untaken_slots(&block) & !self.lent_slots(block) == 0
+        };
+        if self.users.loans.get().is_some() && blocks.all(is_only_lent) {
+            self.users.loans.only_lent_base.store(base, Relaxed);
+        }
+    }
+
+    /// Returns `true` if the page has been [marked](Self::mark_if_only_lent). The ends of its loans then drop
+    /// the rest, so that the records which a program keeps do not slow down each new page.
+    #[inline]
+    pub(super) fn is_only_lent(&self) -> bool {
+        self.users.loans.only_lent_base.load(Relaxed) == self.base.load(Relaxed)
+    }
 }
 
 /// What the loans of one page share. A reader reuses it for its next page, unless a loan still has it.
@@ -89,7 +112,6 @@ impl LentPage {
         }
     }
 
-    #[inline(never)]
     fn uncount_and_sweep(&self, page: &Page, offset: u64) {
         preemption_point();
 
@@ -99,7 +121,9 @@ impl LentPage {
         // Either this thread sees that the record is unneeded, or the thread that has made it so sees the
         // count. Pairs with the fence in `Ring::sweep_end`.
         fence(SeqCst);
-        self.ring.sweep(offset..offset + 1);
+
+        // SAFETY: A page of copies is never an eager-drop page.
+        unsafe { self.ring.sweep_on_page(page, offset..offset + 1) };
     }
 }
 
@@ -199,7 +223,7 @@ impl<'a, T> Lender<'a, T> {
     }
 
     /// Lends the record at `offset`, if it is borrowed.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn lend(&self, offset: u64) -> Option<Loan<T>> {
         let (value, _) = self.records.get(offset)?;
 
@@ -231,10 +255,6 @@ unsafe impl<T: Send + Sync> Send for Loan<T> {}
 
 // SAFETY: As above.
 unsafe impl<T: Send + Sync> Sync for Loan<T> {}
-
-// A panic cannot leave the ring in a state that a loan could observe.
-impl<T: RefUnwindSafe> UnwindSafe for Loan<T> {}
-impl<T: RefUnwindSafe> RefUnwindSafe for Loan<T> {}
 
 impl<T> Loan<T> {
     pub(crate) fn topic(&self) -> &str {

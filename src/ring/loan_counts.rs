@@ -4,12 +4,20 @@ use std::sync::OnceLock;
 
 use crate::sync::atomic::AtomicUsize;
 
-/// One count for each slot. The first loan allocates them, because most pages never have one.
-pub(super) struct LoanCounts(OnceLock<Box<[AtomicUsize]>>);
+pub(super) struct LoanCounts {
+    /// One count for each slot. The first loan allocates them, because most pages never have one.
+    counts: OnceLock<Box<[AtomicUsize]>>,
+    /// The last base with which the page had no values but lent ones. This orders nothing, so loom does not
+    /// model it.
+    pub(super) only_lent_base: portable_atomic::AtomicU64,
+}
 
 impl LoanCounts {
     pub(super) fn new(len: usize) -> Self {
-        let counts = Self(OnceLock::new());
+        let counts = Self {
+            counts: OnceLock::new(),
+            only_lent_base: u64::MAX.into(),
+        };
 
         // Loom does not see that a `OnceLock` orders its value's creation before its use.
         if cfg!(ringlog_loom) {
@@ -21,12 +29,12 @@ impl LoanCounts {
     /// Returns `None` if the page has never had a loan.
     #[inline]
     pub(super) fn get(&self) -> Option<&[AtomicUsize]> {
-        self.0.get().map(|counts| &**counts)
+        self.counts.get().map(|counts| &**counts)
     }
 
     #[inline]
     pub(super) fn get_or_allocate(&self, len: usize) -> &[AtomicUsize] {
-        self.0
+        self.counts
             .get_or_init(|| (0..len).map(|_| AtomicUsize::new(0)).collect())
     }
 }

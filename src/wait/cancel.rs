@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::{fmt, mem};
 
-use super::arrivals::{Arrivals, Key};
+use super::linked_slab::{Key, LinkedSlab};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::{Acquire, Release};
 use crate::sync::{Mutex, unwind};
@@ -54,7 +54,7 @@ struct State {
 /// Wakers are user code, so they are cloned, woken and dropped without the lock.
 #[derive(Default)]
 struct Waiters {
-    wakers: Arrivals<Waker>,
+    wakers: LinkedSlab<Waker>,
     /// The number of times that `cancel` has taken `wakers`, which invalidates their keys.
     generation: u64,
 }

@@ -44,7 +44,7 @@
 use std::sync::{Arc, Weak};
 use std::task::{Wake, Waker};
 
-use super::arrivals::Key;
+use super::linked_slab::Key;
 use super::list::{Arming, Registration, WaitList};
 use super::queue_state::{QueueState, WaiterKind};
 use super::sleep::Sleep;
@@ -87,7 +87,7 @@ struct Watchdog {
 /// Copies of the state when the queue was last unlocked. They order nothing, so loom does not model them.
 #[derive(Default)]
 struct Hints {
-    len: std::sync::atomic::AtomicUsize,
+    active_waiters: std::sync::atomic::AtomicUsize,
     has_tasks: std::sync::atomic::AtomicBool,
     is_full: std::sync::atomic::AtomicBool,
 }
@@ -124,8 +124,8 @@ pub(crate) enum Room {
 impl WaitQueue {
     /// Returns the number of waiters that sleep or have a turn. This is a hint, and takes no lock.
     #[inline]
-    pub(crate) fn len(&self) -> usize {
-        self.hints.len.load(Relaxed)
+    pub(crate) fn active_waiters(&self) -> usize {
+        self.hints.active_waiters.load(Relaxed)
     }
 
     /// Returns `true` if a task is among the waiters. This is a hint, and takes no lock.
@@ -234,7 +234,7 @@ impl WaitQueue {
 
         let Locked { state, .. } = &*locked;
         let hints = &self.hints;
-        hints.len.store(state.active_waiters(), Relaxed);
+        hints.active_waiters.store(state.active_waiters(), Relaxed);
         hints.has_tasks.store(state.has_tasks(), Relaxed);
         hints.is_full.store(state.is_full_until_signal(), Relaxed);
         let has_late_signal = self.release_and_fence(locked);

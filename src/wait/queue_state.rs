@@ -6,7 +6,7 @@
 use std::mem;
 use std::task::Waker;
 
-use super::arrivals::{Arrivals, Key};
+use super::linked_slab::{Key, LinkedSlab};
 use super::sleep::Sleep;
 use crate::time::Timestamp;
 
@@ -48,7 +48,7 @@ enum Status {
 
 #[derive(Default)]
 pub(super) struct QueueState {
-    waiters: Arrivals<Waiter>,
+    waiters: LinkedSlab<Waiter>,
     last_ticket: u64,
     first_sleeper: Option<Key>,
     sleepers: usize,

@@ -4,7 +4,6 @@
 //! need nothing but their place, and their waits allocate nothing.
 
 use std::ops::ControlFlow;
-use std::ptr;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ pub(super) struct WaitingTask {
 
 /// What only some tasks keep.
 struct Details {
-    /// The task's own tokens and alarm. Outside the queue, it also has the deadline and the close.
+    /// The task's own tokens and alarm. Outside the queue, it also has the deadline.
     wait: TaskWait,
     /// Present once the task has waited outside the queue.
     registration: Option<Registration>,
@@ -169,8 +168,8 @@ impl WaitingTask {
             details.wait = TaskWait::new(call.publisher.runtime(), wait);
         }
 
-        let checked = call.check_alone(record, &mut details.registration, Some(waker));
-        details.poll(call, record, checked, waker)
+        let attempt = call.check_alone(record, &mut details.registration, Some(waker));
+        details.poll(call, record, attempt, waker)
     }
 
     /// A task that has tokens of its own has had its details from the start.
@@ -200,11 +199,8 @@ impl WaitingTask {
 impl Details {
     /// Returns the details of a call that begins to wait, and blocks its caller.
     fn of_call(call: &Call<'_>, record: &NewRecord<'_>) -> Box<Self> {
-        // The queue looks after the deadline and the close.
-        let mut wait = call.wait_until(Timestamp::MAX);
-        for token in &mut wait.tokens {
-            token.take_if(|token| ptr::eq(*token, &call.publisher.closing));
-        }
+        // The queue looks after the deadline.
+        let wait = call.wait_until(Timestamp::MAX);
 
         Box::new(Self {
             timestamp: record.timestamp(),
@@ -223,15 +219,15 @@ impl Details {
         }
     }
 
-    /// Continues the wait after the task has `checked` for room.
+    /// Continues the wait after an `attempt` to append.
     fn poll(
         &mut self,
         call: &Call<'_>,
         record: &mut NewRecord<'_>,
-        checked: Result<Outcome, Sleep>,
+        attempt: Result<Outcome, Sleep>,
         waker: &Waker,
     ) -> Poll<Outcome> {
-        let waited = self.wait.poll(waker, checked);
+        let waited = self.wait.poll(waker, attempt);
 
         waited.map(|waited| waited.unwrap_or_else(|cause| call.give_up(record, cause)))
     }

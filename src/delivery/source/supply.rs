@@ -62,7 +62,7 @@ pub(crate) struct Supply<'a> {
 }
 
 impl Supply<'_> {
-    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    // Part of the inlined path of `PartitionReader::acquire_new` and `acquire_locked`.
     #[inline(always)]
     fn borrow(&mut self, offset: u64, max: u64) -> Option<u64> {
         match self.reader.fetch_with_copies(offset, max)? {
@@ -77,7 +77,7 @@ impl Available for Supply<'_> {
         self.reader.end().min(self.upstream.limit())
     }
 
-    // Part of the inlined path of `PartitionReader::acquire_locked`.
+    // Part of the inlined path of `PartitionReader::acquire_new` and `acquire_locked`.
     #[inline(always)]
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.

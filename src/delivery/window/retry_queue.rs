@@ -304,7 +304,7 @@ impl Retries {
 
     /// Returns `true` if a record that has a span in the window is in the queue, redriven or not.
     #[inline]
-    pub(super) fn has_span(&self, offset: u64) -> bool {
+    pub(super) fn contains_in_flight(&self, offset: u64) -> bool {
         self.in_flight + self.redriven.in_flight > 0 && self.get(offset).is_some()
     }
 

@@ -267,9 +267,8 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     pub(super) fn get_mut(&mut self, key: K) -> Option<&mut V> {
         let entries = self.entries.as_deref_mut()?;
 
-        // A handler that settles one record after another changes the newest entry.
-        if entries.vector.last().is_some_and(|&(last, _)| last == key) {
-            return entries.vector.last_mut().map(|(_, value)| value);
+        if entries.starts_with(key) {
+            return Some(&mut entries.vector[entries.removed].1);
         }
         entries.get_mut(key)
     }

@@ -341,8 +341,7 @@ impl Spans {
     }
 
     /// [Finds](Self::find) a span, and removes and returns the part of it that is within `offsets`.
-    // Part of the inlined path of `PartitionView::ack`.
-    #[inline(always)]
+    #[inline]
     pub(super) fn take(
         &mut self,
         class: Class,
@@ -422,6 +421,7 @@ impl Spans {
     }
 
     /// If `offsets` are a span that is in flight with `id`, marks them as Done and returns `true`.
+    // Part of the inlined path of `PartitionView::try_ack_rest`.
     #[inline(always)]
     pub(super) fn finish_span(&mut self, offsets: Range<u64>, id: DeliveryId) -> bool {
         let spans = &mut self.classes[Class::InFlight as usize];
@@ -449,7 +449,7 @@ impl Spans {
         };
 
         // Finishing the last record would remove the span, and might end the delivery.
-        if span.offsets.start != offsets.start || span.len() == 1 {
+        if span.offsets.start != offsets.start || offsets.start + 1 == offsets.end {
             return false;
         }
         if !matches!(&span.state, State::InFlight(delivery) if accept(delivery)) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use futures::future::select;
 use futures::{FutureExt, SinkExt};
 use ringlog::table::{Table, TableConfig};
 use ringlog::testing::Simulator;
@@ -16,6 +17,9 @@ use crate::support::*;
 
 const CALLS: usize = 2500;
 
+/// The most new calls that yield in a row.
+const MAX_YIELDS: usize = 16;
+
 /// Checks both properties of a `call` that never has to wait.
 fn check(name: &str, mut call: impl AsyncFnMut()) {
     println!("{name}");
@@ -24,8 +28,8 @@ fn check(name: &str, mut call: impl AsyncFnMut()) {
     let completed = Vec::from_iter((0..CALLS).map(|_| call().now_or_never().is_some()));
     assert!(
         completed
-            .array_windows()
-            .all(|&[first, second]| first || second),
+            .windows(MAX_YIELDS + 1)
+            .all(|calls| calls.contains(&true)),
         "it sticks"
     );
 
@@ -73,6 +77,29 @@ fn publishes() -> TestResult {
         check("batch", async || {
             topic.publish_batch_async(&mut vec![0; len]).await.unwrap()
         });
+    }
+    Ok(())
+}
+
+#[test]
+fn select_of_several_publishes_yields() -> TestResult {
+    let simulator = Simulator::new(0);
+    let open = simulator
+        .broker()
+        .create_topic("open", TopicConfig::new())?;
+    let full = simulator
+        .broker()
+        .create_topic("full", TopicConfig::new().capacity(1))?;
+    full.group("idle", GroupConfig::earliest())?;
+    full.publish(0)?;
+
+    for other in [&open, &full] {
+        let hot_loop = pin!(async {
+            for _ in 0..CALLS {
+                select(other.publish_async(0), open.publish_async(0)).await;
+            }
+        });
+        assert!(hot_loop.now_or_never().is_none(), "it never yields");
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Publishing through a `Sink`.
 
+use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use futures::{FutureExt, SinkExt, StreamExt, stream};
 use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::error::ConfirmError;
 use ringlog::future::PublishSink;
-use ringlog::{Broker, GroupConfig, PublishError, RecvError, Topic, TopicConfig};
+use ringlog::testing::Simulator;
+use ringlog::{Broker, Failure, GroupConfig, PublishError, RecvError, Topic, TopicConfig};
 
 use crate::support::*;
 
@@ -24,6 +26,57 @@ fn topics_and_sinks(
         (shared.clone(), shared.into_sink()),
         (single, producer.into_sink()),
     ]
+}
+
+#[test]
+fn value_counts_as_rejected_only_if_the_sink_fails() -> TestResult {
+    for (limit, rejected) in [(WATCHDOG, 0), (Duration::ZERO, 1)] {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::new().capacity(1).block_when_full(limit);
+
+        for (topic, mut sink) in topics_and_sinks(simulator.broker(), config) {
+            let mut consumer = topic.consumer(GroupConfig::earliest())?;
+            block_on(sink.send(0))?;
+
+            let mut send = sink.send(1);
+            let has_failed = (&mut send).now_or_never().is_some();
+            consumer.try_recv(1)?.ack()?;
+            if !has_failed {
+                block_on(send)?;
+            }
+            assert_eq!(topic.stats().partitions[0].rejected, rejected);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn hook_whose_sink_waits_for_room_has_handled_its_dead_letter() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let letters = broker.create_topic("letters", TopicConfig::new().capacity(1))?;
+    let reader = letters.consumer(GroupConfig::earliest())?;
+    letters.publish(0)?;
+
+    let reader = Mutex::new(reader);
+    let config = GroupConfig::earliest().on_dead_letter(move |_| {
+        let mut sink = letters.clone().into_sink();
+        let mut send = sink.send(1);
+        assert!((&mut send).now_or_never().is_none());
+
+        let mut reader = reader.lock().unwrap();
+        assert_eq!(consume(&mut reader), [0]);
+        block_on(send).unwrap();
+        assert_eq!(consume(&mut reader), [1]);
+    });
+
+    let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new())?;
+    let mut worker = jobs.group("workers", config)?.consumer("m")?;
+    jobs.publish(7)?;
+    worker.try_recv(1)?.nack(Failure::reject("no"))?;
+
+    broker.close()?;
+    Ok(())
 }
 
 #[test]

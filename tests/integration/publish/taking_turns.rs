@@ -8,9 +8,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use std::{assert_matches, thread};
 
-use futures::FutureExt;
 use futures::executor::LocalPool;
 use futures::task::LocalSpawnExt;
+use futures::{FutureExt, SinkExt};
 use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::future::Publish;
 use ringlog::testing::Simulator;
@@ -205,6 +205,24 @@ fn publish_that_is_new_or_polled_again_leaves_a_free_slot_to_the_one_before_it()
     assert_matches!(poll(&mut first), Poll::Ready(Ok(_)));
     assert_eq!(free(&mut consumer, 1), [0]);
     assert_matches!(poll(&mut second), Poll::Ready(Ok(_)));
+    Ok(())
+}
+
+#[test]
+fn sink_leaves_a_free_slot_to_the_publish_before_it() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, mut consumer) = full_topic(simulator.broker(), 1)?;
+    let mut first = waiting(&topic, 1);
+    let mut sink = topic.clone().into_sink();
+
+    free(&mut consumer, 1);
+    let mut second = sink.send(2);
+    assert!(poll(&mut second).is_pending());
+
+    assert_matches!(poll(&mut first), Poll::Ready(Ok(_)));
+    assert_eq!(free(&mut consumer, 1), [1]);
+    assert_matches!(poll(&mut second), Poll::Ready(Ok(())));
+    assert_eq!(free(&mut consumer, 1), [2]);
     Ok(())
 }
 

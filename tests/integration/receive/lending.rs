@@ -359,6 +359,9 @@ fn stage_that_may_read_results_is_refused_while_a_stream_exists() -> TestResult 
         assert!(topic.find_group("reader").is_err());
         topic.group("ordered", after(upstream).order_only())?;
 
+        let redeclared = topic.group("ordered", after(upstream));
+        assert_eq!(invalid_field(redeclared), "order_only");
+
         drop(stream);
         topic.group("reader", after(upstream))?;
     }

@@ -258,7 +258,7 @@ impl Visit {
                 token.cancel();
             }
             async move {
-                // The call keeps its clone while it is suspended.
+                // The call keeps its loan while it is suspended.
                 yield_now().await;
                 record.tracked.id();
                 Ok(())
@@ -589,9 +589,6 @@ impl Unreported {
             // The record is filtered, unless it expired first.
             Some(id) if !reader.accepts(id) => self.max += u64::from(fault == Fault::Expiry),
             None if has_filter => self.max += 1,
-
-            // If `run` has failed to clone the record, it is a dead letter.
-            Some(id) if fault.panics_in_clone(id) => self.max += 1,
 
             _ => {
                 self.min += 1;

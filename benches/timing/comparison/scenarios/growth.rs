@@ -9,8 +9,6 @@ use crate::fan_out::{self, Limit};
 use crate::runner::harness::{Receivers, Setup, Traffic};
 use crate::scenario::Metric::{Cpu, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
-use crate::tasks::Scheduler::CurrentThread;
-use crate::tasks::{self, BusyCalls};
 use crate::waiters;
 
 pub(super) fn all() -> Vec<Scenario> {
@@ -22,7 +20,6 @@ pub(super) fn all() -> Vec<Scenario> {
         streams_that_keep_up(),
         sleeping_workers(),
         idle_members(),
-        busy_calls(),
         idle_partitions(),
     ]
 }
@@ -139,34 +136,6 @@ fn idle_members() -> Scenario {
             Queue::new("flume", |setup| waiters::flume(setup).one_at_a_time(setup)),
         ],
         [compare(Time, &["flume"])],
-    )
-}
-
-fn busy_calls() -> Scenario {
-    let calls = |setup: &Setup| BusyCalls::new(1_000, setup.records);
-    let peers = both_budgets(
-        [
-            "tokio mpsc, concurrent",
-            "tokio mpsc, concurrent, no budget",
-        ],
-        move |setup, budget| {
-            tasks::mpsc(setup, CurrentThread, budget, |receiver| {
-                calls(setup).for_each_concurrent(receiver)
-            })
-        },
-    );
-
-    scenario(
-        "run(1000), all calls in use",
-        Setup {
-            receivers: Receivers::Competing(1),
-            records: 100_000,
-            ..UNPINNED
-        },
-        against(peers, move |setup| {
-            tasks::ringlog(setup, CurrentThread, |consumer| calls(setup).run(consumer))
-        }),
-        [compare(Time, TOKIO)],
     )
 }
 

@@ -23,7 +23,7 @@ impl Key {
 }
 
 /// A doubly linked list whose nodes are in one vector, so that adding a value seldom allocates.
-pub(super) struct Arrivals<T> {
+pub(super) struct LinkedSlab<T> {
     nodes: Vec<Node<T>>,
     first: Key,
     last: Key,
@@ -37,7 +37,7 @@ struct Node<T> {
     next: Key,
 }
 
-impl<T> Default for Arrivals<T> {
+impl<T> Default for LinkedSlab<T> {
     fn default() -> Self {
         Self {
             nodes: Vec::new(),
@@ -48,7 +48,7 @@ impl<T> Default for Arrivals<T> {
     }
 }
 
-impl<T> Arrivals<T> {
+impl<T> LinkedSlab<T> {
     /// Allocates the memory for `count` values.
     pub(super) fn reserve(&mut self, count: usize) {
         self.nodes.reserve(count.saturating_sub(self.nodes.len()));
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn random_removals_keep_the_order_and_an_empty_list_shrinks() {
         let mut rng = fastrand::Rng::with_seed(1);
-        let mut list = Arrivals::default();
+        let mut list = LinkedSlab::default();
         let mut expected = Vec::new();
 
         for value in 0..1000 {
