@@ -178,3 +178,34 @@ fn take_in_rounds(
         Ok(())
     })
 }
+
+/// The handler of a `run` has kept a number of `records`, each from a page of its own. Publishing is
+/// measured too.
+pub(crate) fn kept_records(broker: &Broker, records: usize) -> Result<u64> {
+    const PAGE: u64 = 256;
+
+    let topic = broker.create_topic("topic", TopicConfig::<Box<u64>>::new())?;
+    let consumer = topic.consumer(GroupConfig::earliest())?;
+
+    let mut kept = Vec::new();
+    let run = consumer.run(1, move |record| {
+        if record.offset().is_multiple_of(PAGE) && kept.len() < records {
+            kept.push(record);
+        }
+        async { Ok(()) }
+    });
+
+    let mut executor = Executor::default();
+    executor.spawn(async { run.await.unwrap() });
+
+    let mut fill_page = || {
+        (0..PAGE).for_each(|value| assert!(topic.try_publish(Box::new(value)).is_ok()));
+        executor.run_until_idle();
+    };
+    (0..records + 32).for_each(|_| fill_page());
+
+    Rounds::short(PAGE).run(|measure| {
+        measure(&mut fill_page);
+        Ok(())
+    })
+}

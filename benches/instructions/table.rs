@@ -249,6 +249,7 @@ const ASYNC_FEATURE: &[Scenario] = &[
         1.32,
         asynchronous::idle_members,
     ),
+    Scenario::growth("growth, kept records", 1.5, queues::kept_records),
     Scenario::growth("growth, running calls", 2.2, asynchronous::running_calls),
     Scenario::growth(
         "growth, receipts during a close",
