@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::fmt;
 
-use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
+use postcard::{DecodeError, DeserializerError, SerializerError, UnexpectedEnd};
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserializer, Serialize};
 
@@ -14,6 +14,10 @@ use super::serializer::{Checked, Limits};
 
 /// Bytes that follow a value show that they were not written for its type.
 const BYTES_LEFT: &str = "bytes are left after the value";
+
+const UNKNOWN_LENGTH: &str = "postcard cannot write a struct with a flattened field, or a collection \
+                              whose length is not known in advance; remove `flatten`, collect the \
+                              items first, or choose another codec with `TopicConfig::durable_with`";
 
 /// The default [`Codec`]: serde with [MessagePack](https://msgpack.org), including the names of
 /// fields and variants.
@@ -30,25 +34,29 @@ const BYTES_LEFT: &str = "bytes are left after the value";
 ///
 /// Publishing a value [fails](Codec::verify) if it could not be decoded again, as with a `u128` in
 /// an internally tagged enum, or a `RawValue` of `serde_json`. It also fails if the decoded value
-/// would have other fields or types, or would lose a `Some` around a null:
+/// would have other fields or types, would lose a `Some` around a null, or would have a field that
+/// `skip_serializing_if` has omitted:
 ///
 /// | Value | It would be read back as | Remedy |
 /// |---|---|---|
 /// | A variant of an untagged enum that an earlier variant accepts | The earlier variant | Give the enum a tag |
 /// | A flattened `Some` that serde cannot decode, such as one with a `u128` | `None` | Remove `flatten` |
 /// | A flattened `None` of a struct whose fields are all optional | `Some` | Remove `flatten` or the `Option` |
+/// | A flattened map beside a `tag`, of its own struct or of a flattened enum | A map that also has the tag, and the variant's fields | Remove one `flatten` |
+/// | An omitted field whose default is another value, such as a `None` whose default is `Some` | The default | Remove `skip_serializing_if` |
 /// | `Some(None)` or `Some(())` | `None` | Publish `None`, or use an enum |
 ///
 /// To find these, the publish decodes the value a second time and compares the two. It does so only
-/// for a value with a null in a `Some`, with `untagged`, `tag` or `flatten`, or with a type that
-/// accepts any input, such as `serde_json::Value`.
+/// for a value with a null in a `Some` or an omitted field, with `untagged`, `tag` or `flatten`, or
+/// with a type that accepts any input, such as `serde_json::Value`.
 ///
 /// No check of the bytes can tell apart two untagged variants that have the same encoding, such as
 /// `Celsius(f64)` and `Fahrenheit(f64)`. Both are accepted, and are read back as the first. The
 /// comparison also ignores numbers, text and lengths, so that a type may change those on purpose, as
 /// with `skip_deserializing`. Such a field is refused only if its default is written with other
 /// fields or types than its value, as with a `serde_json::Value`, or with `skip_serializing_if` beside
-/// a flattened field. Use `skip` for it instead.
+/// a flattened field. Use `skip` for it instead. A field with `skip` or `skip_serializing` is never
+/// stored, and is read back as its default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 
@@ -128,8 +136,13 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// enum is safe. After any other change, old records **can decode to wrong values**. Values can be
 /// nested as with [`MessagePack`].
 ///
-/// postcard can encode some types that it cannot decode, such as those with `#[serde(untagged)]`,
-/// `tag` or `skip_serializing_if`. Publishing such a value [fails](Codec::verify).
+/// Publishing a value [fails](Codec::verify) if it uses `#[serde(untagged)]`, `tag` or `flatten`, if
+/// `skip_serializing_if` omits one of its fields, or if it has a variant that follows one with `skip`.
+/// To find the last two, the publish decodes and encodes a value with an enum or an omitted field a
+/// second time.
+///
+/// Do not use `skip_serializing` or `skip_deserializing` on a field without the other. No check can see
+/// them, and if the bytes that are left happen to fit, the record **decodes to a wrong value**.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -139,8 +152,14 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        postcard::to_extend(&Checked(value, Limits::ANY_FLOAT), buffer)?;
-        Ok(())
+        match postcard::to_extend(&Checked(value, Limits::VARIANT_INDICES), buffer) {
+            Ok(()) => Ok(()),
+            Err(SerializerError::SeqLengthUnknown) => Err(UNKNOWN_LENGTH.into()),
+            Err(SerializerError::Custom(ref custom)) if let Some(message) = custom.message() => {
+                Err(message.into())
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {

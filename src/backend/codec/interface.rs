@@ -61,7 +61,7 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// that `decode` accepts them.
     ///
     /// This method does not see the value, so it cannot notice that the bytes decode as another one.
-    /// For [`MessagePack`](super::MessagePack#values-that-are-refused) and [`Json`](super::Json), and
+    /// For [`MessagePack`](super::MessagePack#values-that-are-refused) and the other serde codecs, and
     /// for a codec that calls them, the publish checks that separately, with another decoded copy.
     ///
     /// # Errors

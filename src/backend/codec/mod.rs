@@ -4,17 +4,16 @@
 //! depth limits, but those do not count every kind of nesting. The serde codecs therefore wrap the
 //! format's serializer and deserializer, and count the levels themselves.
 //!
-//! The wrappers also notice the values that could decode as other ones (`buffering` and
-//! `nested_nulls`). A publish compares only those with their decoded copy (`outline`).
+//! The wrappers also notice the values that could decode as other ones (`signs`). A publish compares
+//! only those with their decoded copy, and those that serde buffers in more detail (`outline`).
 
-mod buffering;
 mod deserializer;
 mod erased;
 mod formats;
 mod interface;
-mod nested_nulls;
 mod outline;
 mod serializer;
+mod signs;
 
 pub(crate) use erased::erase;
 #[cfg(feature = "durable")]

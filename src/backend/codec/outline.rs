@@ -98,8 +98,9 @@ impl Outline {
 
         Err(format!(
             "the value would {change} when it is read back, because serde chooses an earlier \
-             variant of an untagged enum, or cannot restore a flattened `Option`; give the enum a \
-             tag, remove `flatten`, or use `#[serde(skip)]` for a field that need not be stored"
+             variant of an untagged enum, cannot restore a flattened `Option`, or also gives a tag to \
+             a flattened map; give the enum a tag, remove `flatten`, or use `#[serde(skip)]` for a \
+             field that need not be stored"
         ))
     }
 
@@ -118,8 +119,6 @@ impl Outline {
                     let field = path.join(".");
                     return Some(format!("have another type in the field `{field}`"));
                 }
-                // serde also gives the tag of a flattened type to a flattened map, which loses nothing.
-                Step::Field(_) if after > before && before >= self.count => {}
                 Step::Field(name) => {
                     let verb = if before > after { "lose" } else { "gain" };
                     let field = [path.as_slice(), &[name]].concat().join(".");

@@ -2,7 +2,7 @@
 
 use serde::ser::{self, Error, Serialize, Serializer};
 
-use super::{buffering, nested_nulls};
+use super::signs;
 
 /// The most levels in a value that is encoded. A level can count twice when it is decoded, and
 /// serde_json decodes at most 127.
@@ -16,6 +16,7 @@ const RAW_JSON: &str = "$serde_json::private::RawValue";
 pub(super) struct Limits {
     depth: usize,
     needs_finite_floats: bool,
+    stores_variant_indices: bool,
     /// Whether the value is all that a `Some` contains.
     is_in_some: bool,
     /// Whether the value is the text of a `RawValue` that is all that a `Some` contains.
@@ -26,6 +27,7 @@ impl Limits {
     pub(super) const ANY_FLOAT: Self = Self {
         depth: MAX_DEPTH,
         needs_finite_floats: false,
+        stores_variant_indices: false,
         is_in_some: false,
         is_raw_json_in_some: false,
     };
@@ -35,6 +37,18 @@ impl Limits {
         needs_finite_floats: true,
         ..Self::ANY_FLOAT
     };
+
+    /// For a format that writes the index of a variant, and not its name.
+    pub(super) const VARIANT_INDICES: Self = Self {
+        stores_variant_indices: true,
+        ..Self::ANY_FLOAT
+    };
+
+    fn note_variant(self, index: u32) {
+        if self.stores_variant_indices {
+            signs::note_variant_index(index);
+        }
+    }
 
     /// Returns the limits of the next level.
     fn descend<E: Error>(self) -> Result<Self, E> {
@@ -82,7 +96,7 @@ macro_rules! forward_nulls {
     ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
         fn $method(self, $($argument: $type),*) -> Result<S::Ok, S::Error> {
             if self.1.is_in_some {
-                nested_nulls::note();
+                signs::note_nested_null();
             }
             self.0.$method($($argument),*)
         }
@@ -97,6 +111,26 @@ macro_rules! forward_compounds {
         fn $method(self, $($argument: $type),*) -> Result<Self::$state, S::Error> {
             let limits = self.1.descend()?;
             Ok(Checked(self.0.$method($($argument),*)?, limits))
+        }
+    )*};
+}
+
+/// Forwards methods that begin a variant with several fields, which are on the next level.
+macro_rules! forward_variants {
+    ($($method:ident -> $state:ident;)*) => {$(
+        type $state = Checked<S::$state>;
+
+        fn $method(
+            self,
+            name: Name,
+            index: u32,
+            variant: Name,
+            len: usize,
+        ) -> Result<Self::$state, S::Error> {
+            self.1.note_variant(index);
+
+            let limits = self.1.descend()?;
+            Ok(Checked(self.0.$method(name, index, variant, len)?, limits))
         }
     )*};
 }
@@ -123,7 +157,6 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_u128(value: u128);
         serialize_char(value: char);
         serialize_bytes(value: &[u8]);
-        serialize_unit_variant(name: Name, index: u32, variant: Name);
     }
 
     forward_nulls! {
@@ -136,17 +169,28 @@ impl<S: Serializer> Serializer for Checked<S> {
         serialize_seq(len: Option<usize>) -> SerializeSeq;
         serialize_tuple(len: usize) -> SerializeTuple;
         serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
-        serialize_tuple_variant(name: Name, index: u32, variant: Name, len: usize)
-            -> SerializeTupleVariant;
-        serialize_struct_variant(name: Name, index: u32, variant: Name, len: usize)
-            -> SerializeStructVariant;
+    }
+
+    forward_variants! {
+        serialize_tuple_variant -> SerializeTupleVariant;
+        serialize_struct_variant -> SerializeStructVariant;
+    }
+
+    fn serialize_unit_variant(
+        self,
+        name: Name,
+        index: u32,
+        variant: Name,
+    ) -> Result<S::Ok, S::Error> {
+        self.1.note_variant(index);
+        self.0.serialize_unit_variant(name, index, variant)
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
         // This is how serde writes a struct with a flattened field. If that field is `None`, the
         // deserializer has nothing to buffer, but the field can still come back as `Some`.
         if len.is_none() {
-            buffering::note();
+            signs::note_buffering();
         }
 
         let limits = self.1.descend()?;
@@ -189,6 +233,7 @@ impl<S: Serializer> Serializer for Checked<S> {
     where
         T: Serialize + ?Sized,
     {
+        self.1.note_variant(index);
         let value = Checked(value, self.1.descend()?);
 
         self.0
@@ -197,7 +242,7 @@ impl<S: Serializer> Serializer for Checked<S> {
 
     fn serialize_str(self, value: &str) -> Result<S::Ok, S::Error> {
         if self.1.is_raw_json_in_some && value == "null" {
-            nested_nulls::note();
+            signs::note_nested_null();
         }
         self.0.serialize_str(value)
     }
@@ -217,9 +262,10 @@ impl<S: Serializer> Serializer for Checked<S> {
     }
 }
 
-/// Implements the trait of a compound value's state, given the methods that add to the value.
+/// Implements the trait of a compound value's state, given the methods that add to the value, and
+/// after a semicolon the one that omits a field.
 macro_rules! forward_state {
-    ($state:ident: $($method:ident($($argument:ident: $type:ty),*)),*) => {
+    ($state:ident: $($method:ident($($argument:ident: $type:ty),*)),* $(; $omit:ident)?) => {
         impl<S: ser::$state> ser::$state for Checked<S> {
             type Ok = S::Ok;
             type Error = S::Error;
@@ -230,6 +276,11 @@ macro_rules! forward_state {
             {
                 self.0.$method($($argument,)* &Checked(value, self.1))
             })*
+
+            $(fn $omit(&mut self, key: Name) -> Result<(), S::Error> {
+                signs::note_omitted_field();
+                self.0.$omit(key)
+            })?
 
             fn end(self) -> Result<S::Ok, S::Error> {
                 self.0.end()
@@ -243,5 +294,5 @@ forward_state!(SerializeTuple: serialize_element());
 forward_state!(SerializeTupleStruct: serialize_field());
 forward_state!(SerializeTupleVariant: serialize_field());
 forward_state!(SerializeMap: serialize_key(), serialize_value());
-forward_state!(SerializeStruct: serialize_field(key: Name));
-forward_state!(SerializeStructVariant: serialize_field(key: Name));
+forward_state!(SerializeStruct: serialize_field(key: Name); skip_field);
+forward_state!(SerializeStructVariant: serialize_field(key: Name); skip_field);

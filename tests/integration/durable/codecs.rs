@@ -429,22 +429,123 @@ fn flattened_option_that_would_become_some_fails_its_publish() {
 }
 
 #[test]
-fn tag_that_a_flattened_map_also_receives_is_accepted() -> TestResult {
-    #[derive(Debug, Serialize, Deserialize)]
+fn tag_that_a_flattened_map_would_also_receive_fails_its_publish() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     #[serde(tag = "type")]
-    struct Event {
-        id: u8,
+    struct Tagged {
         #[serde(flatten)]
-        extra: HashMap<String, Value>,
+        extra: BTreeMap<String, Value>,
     }
 
-    let simulator = simulator_on(&SimulatedDisk::new(1));
-    let config = TopicConfig::new().durable();
-    let topic = simulator.broker().create_topic("t", config)?;
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Kind {
+        Paid { cents: u32 },
+    }
 
-    let extra = HashMap::from([("source".to_owned(), json!("web"))]);
-    topic.publish(Event { id: 1, extra })?;
-    Ok(())
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Webhook {
+        #[serde(flatten)]
+        kind: Kind,
+        #[serde(flatten)]
+        extra: BTreeMap<String, Value>,
+    }
+
+    let extra = BTreeMap::from([("source".to_owned(), json!("web"))]);
+    let webhook = Webhook {
+        kind: Kind::Paid { cents: 5 },
+        extra: extra.clone(),
+    };
+    assert_refused(MessagePack, webhook.clone(), "gain the field `cents`");
+    assert_refused(Json, webhook, "a flattened map");
+    assert_refused(MessagePack, Tagged { extra }, "gain the field `type`");
+
+    // The map of a value that has been decoded has the tag already.
+    let decoded: Tagged = serde_json::from_value(json!({"type": "Tagged", "id": 1})).unwrap();
+    assert_eq!(read_as(decoded.clone()), Ok(decoded));
+}
+
+#[test]
+fn postcard_refuses_a_variant_that_follows_a_skipped_one() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Status {
+        Open,
+        #[serde(skip)]
+        #[expect(dead_code, reason = "it only takes an index")]
+        Draft,
+        Paid,
+        Refunded,
+        Charged(u8),
+        Credited(u8),
+        Split(u8, u8),
+        Merged(u8, u8),
+        Moved {
+            to: u8,
+        },
+        Copied {
+            to: u8,
+        },
+    }
+
+    let (paid, moved) = (Status::Paid, Status::Moved { to: 1 });
+    for status in [paid, Status::Charged(1), Status::Split(1, 2), moved] {
+        assert_refused(Postcard, vec![status.clone()], "to the end of their enum");
+        assert_accepted(MessagePack, status);
+    }
+
+    assert_accepted(Postcard, Status::Open);
+    assert_accepted(Postcard, vec![OldPayment::Refund(1), OldPayment::Charge(2)]);
+}
+
+#[test]
+fn omitted_field_that_would_come_back_changed_fails_its_publish() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Basket {
+        #[serde(default, skip_serializing_if = "is_zero")]
+        discount: u8,
+        items: Vec<u8>,
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Job {
+        Upload {
+            #[serde(default = "three", skip_serializing_if = "Option::is_none")]
+            retries: Option<u8>,
+        },
+    }
+
+    fn is_zero(number: &u8) -> bool {
+        *number == 0
+    }
+
+    fn three() -> Option<u8> {
+        Some(3)
+    }
+
+    let remedy = "`skip_serializing_if`";
+    let basket = |discount| Basket {
+        discount,
+        items: vec![1, 9],
+    };
+    assert_refused(Postcard, basket(0), remedy);
+    assert_accepted(Postcard, basket(5));
+    assert_accepted(MessagePack, basket(0));
+
+    assert_refused(MessagePack, Job::Upload { retries: None }, remedy);
+    assert_refused(Json, Job::Upload { retries: None }, remedy);
+    assert_accepted(Json, Job::Upload { retries: Some(1) });
+}
+
+#[test]
+fn postcard_says_why_it_cannot_encode_a_value() {
+    assert_refused(Postcard, Order::<Fee<u8>>::new(None), "remove `flatten`");
+
+    let mut tree = Tree::Leaf;
+    for _ in 0..=60 {
+        tree = Tree::Node(Box::new(tree));
+    }
+    let error = Postcard.encode(&tree, &mut Vec::new()).unwrap_err();
+    assert_eq!(error.to_string(), "the value has more than 60 levels");
 }
 
 #[test]

@@ -1,0 +1,90 @@
+//! Noticing the values that a format could read back as other ones.
+//!
+//! Most values show none of these signs, and their publish needs no comparison with a decoded copy.
+
+use std::cell::Cell;
+
+thread_local! {
+    /// A `Codec` has no way to return these.
+    static SEEN: Cell<Signs> = const { Cell::new(Signs::NONE) };
+}
+
+/// What the serializer and the deserializer have seen of a value.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Signs {
+    /// For `untagged` and `flatten`, serde reads the input into a buffer, and then tries types on it.
+    /// It hides the errors of those trials, so the result can be another value.
+    pub(super) may_be_buffered: bool,
+    /// MessagePack and JSON write `Some(None)` and `Some(())` as the same null as `None`. Whether
+    /// such a null decodes correctly depends on the payload type, which can omit a field that is `None`.
+    nested_nulls: u64,
+    /// The fields that `skip_serializing_if` has omitted. A format with names reads such a field as
+    /// its default, and postcard reads it from the bytes of the next one.
+    omitted_fields: u64,
+    /// The sum of the variants' indices, if the format stores those. serde counts a variant with
+    /// `skip` when it writes an index but not when it reads one, and so reads a later variant.
+    variant_indices: u64,
+}
+
+impl Signs {
+    pub(super) const NONE: Self = Self {
+        may_be_buffered: false,
+        nested_nulls: 0,
+        omitted_fields: 0,
+        variant_indices: 0,
+    };
+
+    /// Fails with a message for the publisher if the signs of the decoded `copy` show a change.
+    pub(super) fn compare(self, copy: Self) -> Result<(), &'static str> {
+        if copy.nested_nulls < self.nested_nulls {
+            return Err(
+                "the value has a `Some(None)` or another null in a `Some`, which would be read \
+                 back as `None`; publish `None` instead, or use an enum",
+            );
+        }
+        if copy.omitted_fields < self.omitted_fields {
+            return Err(
+                "a field that `skip_serializing_if` omits would be read back with another value; \
+                 remove that attribute, or use a format with field names and omit only the default",
+            );
+        }
+        if copy.variant_indices != self.variant_indices {
+            return Err(
+                "a variant would be read back as another one; move the variants that have \
+                 `#[serde(skip)]` to the end of their enum",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Calls `convert`, which must not panic, and returns the signs that it has noted.
+pub(super) fn observe<E>(convert: impl FnOnce() -> Result<(), E>) -> Result<Signs, E> {
+    let outer = SEEN.replace(Signs::NONE);
+    let result = convert();
+    let seen = SEEN.replace(outer);
+
+    result.map(|()| seen)
+}
+
+fn note(change: impl FnOnce(&mut Signs)) {
+    let mut seen = SEEN.get();
+    change(&mut seen);
+    SEEN.set(seen);
+}
+
+pub(super) fn note_buffering() {
+    note(|seen| seen.may_be_buffered = true);
+}
+
+pub(super) fn note_nested_null() {
+    note(|seen| seen.nested_nulls += 1);
+}
+
+pub(super) fn note_omitted_field() {
+    note(|seen| seen.omitted_fields += 1);
+}
+
+pub(super) fn note_variant_index(index: u32) {
+    note(|seen| seen.variant_indices = seen.variant_indices.wrapping_add(index.into()));
+}
