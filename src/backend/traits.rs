@@ -160,10 +160,10 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         false
     }
 
-    /// Returns the bytes that a durable topic would store for a value of the payload type. Fails if
-    /// it could not store them or read them back. This runs the codec.
-    fn encode_value(&self, _value: &dyn Any) -> Result<Vec<u8>, StorageError> {
-        Ok(Vec::new())
+    /// Replaces `bytes` with what a durable topic would store for a value of the payload type. Fails
+    /// if it could not store them or read them back. This runs the codec.
+    fn encode_value(&self, _value: &dyn Any, _bytes: &mut Vec<u8>) -> Result<(), StorageError> {
+        Ok(())
     }
 
     /// Decodes the result of [`encode_value`](Self::encode_value) into `target`, which is an empty

@@ -77,12 +77,13 @@ impl StoredTopic {
         })
     }
 
-    /// Encodes a value that is being published. Fails if the writer could not store it.
-    pub(super) fn encode(&self, value: &dyn Any) -> Result<Vec<u8>, StorageError> {
-        let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
+    /// Replaces `bytes` with a value that is being published. Fails if the writer could not store it.
+    pub(super) fn encode(&self, value: &dyn Any, bytes: &mut Vec<u8>) -> Result<(), StorageError> {
+        bytes.clear();
+        bytes.reserve(INITIAL_BUFFER_BYTES);
 
-        let reason = match self.codec.encode_new(value, &mut bytes) {
-            Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(bytes),
+        let reason = match self.codec.encode_new(value, bytes) {
+            Ok(()) if bytes.len() <= MAX_VALUE_BYTES => return Ok(()),
             Ok(()) => "the encoded value is larger than 1 GiB".into(),
             Err(reason) => reason,
         };

@@ -9,7 +9,6 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use super::durable::Appended;
 use super::publisher::Publisher;
 use crate::error::{PublishError, PublishErrorKind};
 use crate::executor::mode::{Mode, complete};
@@ -247,7 +246,7 @@ impl Publisher {
         &self,
         batch: &mut Filled<'_, T>,
     ) -> Result<(), PublishErrorKind> {
-        let must_confirm = batch.remaining() > 0 && self.must_confirm(Mode::Block)?;
+        let must_confirm = self.must_confirm(Mode::Block)?;
         let log = &self.logs[PARTITION as usize];
 
         let mut last_offset = None;
@@ -259,11 +258,12 @@ impl Publisher {
             Ok(())
         });
 
-        if let Some(offset) = last_offset.filter(|_| must_confirm) {
-            let waits = self.state.context.waits(Mode::Block);
-            complete(self.confirm(Appended::Batch([(PARTITION, offset)].into()), waits))?;
+        if !must_confirm {
+            return appended;
         }
-        appended
+
+        let last_offsets = last_offset.map(|offset| (PARTITION, offset));
+        complete(self.confirm_batch(Mode::Block, last_offsets.into_iter().collect(), appended))
     }
 
     #[inline]

@@ -23,6 +23,7 @@ mod outage;
 mod pause;
 mod recovery;
 mod refusals;
+mod repeated_publish;
 mod retention;
 mod retries;
 mod settings;

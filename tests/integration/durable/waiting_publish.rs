@@ -28,7 +28,7 @@ type Outcome = Result<(), PublishErrorKind>;
 
 /// One way of publishing a value that waits for the disk.
 #[derive(Clone, Copy)]
-enum Form {
+pub(super) enum Form {
     Topic(fn(&Topic<u64>, u64) -> Outcome),
     Producer(fn(&mut Producer<u64>, u64) -> Outcome),
 }
@@ -79,13 +79,13 @@ const ASYNC_FORMS: &[Form] = &[
     Form::Producer(|p, v| without_value(block_on(p.publish_batch_async(&mut vec![v])))),
 ];
 
-fn all_forms() -> impl Iterator<Item = Form> {
+pub(super) fn all_forms() -> impl Iterator<Item = Form> {
     BLOCKING_FORMS.iter().chain(ASYNC_FORMS).copied()
 }
 
 impl Form {
     /// Declares a topic, and returns a function that publishes to it in this form.
-    fn declare(
+    pub(super) fn declare(
         self,
         broker: &Broker,
         name: &str,
@@ -94,7 +94,10 @@ impl Form {
     ) -> Box<dyn FnMut(u64) -> Outcome + Send> {
         match self {
             Self::Topic(publish) => {
-                let topic = broker.create_topic(name, config).unwrap();
+                let topic = broker.topic(name);
+                let topic = topic
+                    .or_else(|_| broker.create_topic(name, config))
+                    .unwrap();
                 topic.flush().unwrap();
 
                 let topic = topic.with_cancellation(token);
@@ -116,12 +119,12 @@ impl Form {
     }
 }
 
-fn durable() -> TopicConfig<u64> {
+pub(super) fn durable() -> TopicConfig<u64> {
     TopicConfig::new().durable().block_when_full(WATCHDOG)
 }
 
 /// Returns the values that the topic `t` has if the power fails now.
-fn after_power_failure(disk: &SimulatedDisk) -> Vec<u64> {
+pub(super) fn after_power_failure(disk: &SimulatedDisk) -> Vec<u64> {
     let simulator = simulator_on(&disk.restart());
     let topic = simulator.broker().create_topic("t", durable()).unwrap();
 
@@ -210,6 +213,49 @@ fn values_of_any_length_from_several_threads_are_stored_at_their_own_offsets() -
         stored,
         Vec::from_iter(published.into_iter().map(|(_, value)| value))
     );
+    Ok(())
+}
+
+#[test]
+fn batches_of_any_shape_are_stored_as_they_were_published() -> TestResult {
+    // The values fill several buffers, and the last one is larger than a buffer.
+    let lengths = (0..400).chain([0, 0, 100_000]);
+    let values = Vec::from_iter(lengths.map(|len| noise(len as u64, len)));
+
+    for capacity in [1, 2, 3, 4096] {
+        for (partitions, is_async) in [(1, false), (1, true), (3, false), (3, true)] {
+            let disk = SimulatedDisk::new(1);
+            let config = TopicConfig::<Vec<u8>>::new()
+                .durable_with(RawBytes)
+                .capacity(capacity)
+                .partitions(partitions)
+                .key_with(|value| value.len() as u64)
+                .block_when_full(WATCHDOG);
+            let broker = open(&disk);
+            let topic = broker.create_topic("t", config.clone())?;
+
+            // Each record needs a transaction if the capacity is small.
+            let step = if capacity < 4 { 29 } else { 1 };
+            let published = Vec::from_iter(values.iter().rev().step_by(step).rev().cloned());
+
+            let mut batch = published.clone();
+            match is_async {
+                true => block_on(topic.publish_batch_async(&mut batch))?,
+                false => topic.publish_batch(&mut batch)?,
+            }
+
+            let restarted = simulator_on(&disk.restart());
+            let topic = restarted.broker().create_topic("t", config)?;
+            let mut stored = consume(&mut topic.consumer(GroupConfig::earliest())?);
+
+            let mut expected = published;
+            if partitions > 1 {
+                stored.sort();
+                expected.sort();
+            }
+            assert!(stored == expected, "{capacity}, {partitions}, {is_async}");
+        }
+    }
     Ok(())
 }
 
@@ -384,17 +430,27 @@ fn try_publish_and_manual_confirm_do_not_wait() -> TestResult {
 }
 
 #[test]
-fn settings_that_cannot_apply_are_refused() {
+fn limit_of_zero_needs_manual_confirm() {
     let simulator = simulator_on(&SimulatedDisk::new(1));
     let create = |config| simulator.broker().create_topic::<u64>("t", config);
 
-    let in_memory = TopicConfig::new().manual_confirm();
-    assert_eq!(invalid_field(create(in_memory)), "manual_confirm");
-
     let impatient = durable().block_when_full(Duration::ZERO);
+    assert_eq!(invalid_field(create(impatient.clone())), "block_when_full");
+
     let error = create(impatient.clone()).unwrap_err();
     assert!(error.to_string().contains("`TopicConfig::manual_confirm`"));
     assert!(create(impatient.manual_confirm()).is_ok());
+}
+
+#[test]
+fn topic_in_memory_accepts_manual_confirm() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new().manual_confirm())?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+
+    topic.publish(7)?;
+    assert_eq!(consume(&mut consumer), [7]);
+    Ok(())
 }
 
 #[test]
@@ -803,11 +859,13 @@ fn publish_to_a_disk_without_room_fails_as_full() -> TestResult {
 #[cfg(unix)]
 mod kill {
     use std::io::{self, BufRead, BufReader, Write};
+    use std::ops::Range;
     use std::path::{Path, PathBuf};
     use std::process::{self, Stdio};
     use std::{env, panic};
 
     use fastrand::Rng;
+    use serde::{Deserialize, Serialize};
 
     use super::super::{child_argument, child_command};
     use super::*;
@@ -815,8 +873,46 @@ mod kill {
     /// Separates the reports from the output of the test harness.
     const PREFIX: &str = "published: ";
 
-    /// Publishes in each form on a thread and a topic of its own, and reports each success.
-    fn run_child(directory: PathBuf) -> ! {
+    /// Who publishes in a child. Each publisher has a thread, and its values count up.
+    #[derive(Clone, Copy, Serialize, Deserialize)]
+    enum Publishers {
+        /// One for each form, on a topic of its own.
+        OfEachForm,
+        /// This many on one topic, which take turns in the forms that a topic offers.
+        OnOneTopic(usize),
+    }
+
+    impl Publishers {
+        fn count(self) -> usize {
+            match self {
+                Self::OfEachForm => all_forms().count(),
+                Self::OnOneTopic(count) => count,
+            }
+        }
+
+        fn topic_of(self, index: usize) -> String {
+            match self {
+                Self::OfEachForm => format!("t{index}"),
+                Self::OnOneTopic(_) => "t".into(),
+            }
+        }
+
+        fn form_of(self, index: usize) -> Form {
+            let fits =
+                |form: &Form| matches!((self, form), (Self::OfEachForm, _) | (_, Form::Topic(_)));
+            let forms = Vec::from_iter(all_forms().filter(fits));
+
+            forms[index % forms.len()]
+        }
+    }
+
+    /// Returns the values of the publisher with this index.
+    fn values_of(index: usize) -> Range<u64> {
+        (index as u64) << 32..(index as u64 + 1) << 32
+    }
+
+    /// Publishes, and reports each success.
+    fn run_child(directory: PathBuf, publishers: Publishers) -> ! {
         // A panic on any thread ends the child. This includes a write after the parent has exited.
         panic::set_hook(Box::new(|info| {
             _ = writeln!(io::stderr(), "{info}");
@@ -825,12 +921,13 @@ mod kill {
 
         let broker = Broker::open(directory).unwrap();
         thread::scope(|scope| {
-            for (index, form) in all_forms().enumerate() {
-                let token = CancellationToken::new();
-                let mut publish = form.declare(&broker, &format!("t{index}"), durable(), token);
+            for index in 0..publishers.count() {
+                let (form, topic) = (publishers.form_of(index), publishers.topic_of(index));
+                let mut publish =
+                    form.declare(&broker, &topic, durable(), CancellationToken::new());
 
                 scope.spawn(move || {
-                    for value in 0..=u64::MAX {
+                    for value in values_of(index) {
                         publish(value).unwrap();
 
                         // One short write to a pipe is atomic, so a kill cannot leave half a line.
@@ -843,9 +940,15 @@ mod kill {
         unreachable!("the publishers never stop");
     }
 
-    /// Kills a child once each form has succeeded, and returns the number of successes of each.
-    fn run_and_kill(directory: &Path, rng: &mut Rng) -> anyhow::Result<Vec<u64>> {
-        let mut child = child_command(directory).stdout(Stdio::piped()).spawn()?;
+    /// Kills a child once each publisher has succeeded, and returns the number of successes of each.
+    fn run_and_kill(
+        directory: &Path,
+        publishers: Publishers,
+        rng: &mut Rng,
+    ) -> anyhow::Result<Vec<usize>> {
+        let mut child = child_command((directory, publishers))
+            .stdout(Stdio::piped())
+            .spawn()?;
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut reports = lines.filter_map(|line| {
             Some(
@@ -857,7 +960,7 @@ mod kill {
             )
         });
 
-        let mut counts = vec![0; all_forms().count()];
+        let mut counts = vec![0; publishers.count()];
         while counts.contains(&0) {
             counts[reports.next().expect("the child has ended")] += 1;
         }
@@ -878,26 +981,44 @@ mod kill {
 
     #[test]
     fn kills_lose_no_record_whose_publish_has_returned() -> anyhow::Result<()> {
-        if let Some(directory) = child_argument() {
-            run_child(directory);
+        if let Some((directory, publishers)) = child_argument() {
+            run_child(directory, publishers);
         }
 
-        let kills = env::var("RINGLOG_KILLS").map_or(8, |count| count.parse().unwrap());
+        let kills = env::var("RINGLOG_KILLS").map_or(4, |count| count.parse().unwrap());
         for seed in 0..kills {
-            let directory = tempfile::tempdir()?;
-            let counts = run_and_kill(directory.path(), &mut Rng::with_seed(seed))?;
+            kill_and_check(Publishers::OfEachForm, seed)?;
 
-            let broker = Broker::open(&directory)?;
-            let mut consumers = Vec::new();
-            for index in 0..counts.len() {
-                let topic = broker.create_topic(&format!("t{index}"), durable().must_exist())?;
-                consumers.push(topic.consumer(GroupConfig::earliest())?);
+            for count in [1, 8, 64] {
+                kill_and_check(Publishers::OnOneTopic(count), seed)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn kill_and_check(publishers: Publishers, seed: u64) -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let counts = run_and_kill(directory.path(), publishers, &mut Rng::with_seed(seed))?;
+        let broker = Broker::open(&directory)?;
+
+        for (index, count) in counts.into_iter().enumerate() {
+            let name = publishers.topic_of(index);
+            let topic = broker.topic(&name);
+            let topic = topic.or_else(|_| broker.create_topic(&name, durable().must_exist()))?;
+            let mut consumer = topic.consumer(GroupConfig::earliest())?;
+
+            // A lost record fails the receive, or leaves a gap.
+            let mut stored = Vec::new();
+            while stored.len() < count {
+                let batch = consumer.recv_timeout(usize::MAX, WATCHDOG)?;
+                let values = batch.iter().map(|record| *record);
+
+                stored.extend(values.filter(|value| values_of(index).contains(value)));
+                batch.ack()?;
             }
 
-            for (consumer, count) in consumers.iter_mut().zip(counts) {
-                let stored = super::super::take(consumer, count as usize);
-                assert_eq!(stored, Vec::from_iter(0..count), "seed {seed}");
-            }
+            let reported = Vec::from_iter(values_of(index).take(count));
+            assert_eq!(stored[..count], reported, "seed {seed}");
         }
         Ok(())
     }
