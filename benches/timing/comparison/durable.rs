@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{iter, thread};
 
 use flights::{Departure, FlightReader};
-use futures_util::StreamExt;
 use kafko::{LogConfig, Partition};
 use ringlog::codec::{Codec, RawBytes};
 use ringlog::{Broker, CloseError, GroupConfig, Topic, TopicConfig};
@@ -16,16 +15,16 @@ use tempfile::TempDir;
 
 use crate::runner::harness::{Sample, Setup, Stopwatch};
 
-const RECORD_LEN: usize = 256;
+pub(crate) const RECORD_LEN: usize = 256;
 
 /// Returns a directory under `target`, because the system's temporary one may be in memory.
-fn directory() -> TempDir {
+pub(crate) fn directory() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
 /// Returns the batches of a run. Each record is its payload and then random bytes, so that
 /// compression saves ringlog no I/O.
-fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
+pub(crate) fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
     let record = |n| {
         let mut record = vec![0; RECORD_LEN];
         fastrand::Rng::with_seed(n).fill(&mut record);
@@ -222,27 +221,8 @@ pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
     })
 }
 
-/// Lets this many tasks publish one record at a time, with the default wait for the disk.
-pub(crate) fn waiting_publishers(setup: &Setup, publishers: usize) -> Sample {
-    let directory = directory();
-    let broker = Broker::open(directory.path()).unwrap();
-    let config = TopicConfig::new().durable_with(RawBytes);
-    let topic = broker.create_topic("topic", config).unwrap();
-    topic.flush().unwrap();
-
-    let records = futures_util::stream::iter(batches(setup.records, 1).concat());
-    let stopwatch = Stopwatch::start();
-    block_on(records.for_each_concurrent(publishers, async |record| {
-        topic.publish_async(record).await.unwrap();
-    }));
-    let sample = stopwatch.stop(setup.records);
-
-    assert_eq!(topic.stats().partitions[0].end, setup.records);
-    sample
-}
-
 /// kafko's writer is a task. On this scheduler, a call to it does not wake another thread.
-fn block_on<F: Future>(future: F) -> F::Output {
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()

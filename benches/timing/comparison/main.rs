@@ -23,6 +23,7 @@ mod single_records;
 mod subscriptions;
 mod tasks;
 mod waiters;
+mod waiting_publishers;
 
 use std::env;
 use std::time::Duration;

@@ -179,7 +179,7 @@ impl Start {
 }
 
 impl Sample {
-    fn with_latencies(mut self, latencies: impl Iterator<Item = Duration>) -> Self {
+    pub(crate) fn with_latencies(mut self, latencies: impl Iterator<Item = Duration>) -> Self {
         for latency in latencies {
             self.latencies += latency.as_nanos() as u64;
         }

@@ -1,13 +1,17 @@
 //! Durable topics, against a plain file and another embedded log.
 
+use std::time::Duration;
+
 use ringlog::codec::{MessagePack, Postcard};
 
 use super::common::{PUBLISH_BATCH, THROUGHPUT};
 use crate::durable::{self, Neighbors};
-use crate::runner::harness::Setup;
-use crate::scenario::Metric::{Cpu, Time};
+use crate::runner::harness::{Setup, Traffic};
+use crate::scenario::Metric::{Cpu, Percentile, Time};
 use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::waiting_publishers;
 
+const GROUP_COMMIT: &[&str] = &["write + fdatasync, with group commit"];
 const ALONE: &[&str] = &["the same, alone"];
 
 pub(super) fn all() -> Vec<Scenario> {
@@ -37,7 +41,7 @@ pub(super) fn all() -> Vec<Scenario> {
             Vec::from_iter(publishers().into_iter().chain([batch])),
             [
                 against_file(),
-                against_file().of(PUBLISH_BATCH),
+                against_file().of(PUBLISH_BATCH).at_most(2.0),
                 against_kafko(),
                 against_kafko().of(PUBLISH_BATCH),
             ],
@@ -64,7 +68,10 @@ pub(super) fn all() -> Vec<Scenario> {
             ],
             [against_kafko()],
         ),
-        waiting_publishers(),
+        one_publisher(),
+        eight_publishers(),
+        many_publishers(),
+        random_arrivals(),
         default_codec(),
         scenario(
             "Durable confirm beside a saturated topic",
@@ -87,20 +94,63 @@ pub(super) fn all() -> Vec<Scenario> {
     ]
 }
 
-fn waiting_publishers() -> Scenario {
-    const ONE: &[&str] = &["the same with one publisher"];
+fn senders(senders: usize, records: u64) -> Setup {
+    Setup {
+        senders,
+        records,
+        ..THROUGHPUT
+    }
+}
 
+fn threads_and_file() -> [Queue; 2] {
+    [
+        Queue::new("ringlog", waiting_publishers::threads),
+        Queue::new(GROUP_COMMIT[0], waiting_publishers::file),
+    ]
+}
+
+fn one_publisher() -> Scenario {
     scenario(
-        "Durable publish, 50 waiting publishers",
-        Setup {
-            records: 2000,
-            ..THROUGHPUT
-        },
+        "Durable publish, 1 waiting publisher",
+        senders(1, 300),
+        threads_and_file(),
+        [compare(Time, GROUP_COMMIT)],
+    )
+}
+
+fn eight_publishers() -> Scenario {
+    const TASKS: &str = "ringlog, tasks";
+
+    let [threads, file] = threads_and_file();
+    scenario(
+        "Durable publish, 8 waiting publishers",
+        senders(8, 2400),
+        [threads, Queue::new(TASKS, waiting_publishers::tasks), file],
         [
-            Queue::new("ringlog", |setup| durable::waiting_publishers(setup, 50)),
-            Queue::new(ONE[0], |setup| durable::waiting_publishers(setup, 1)),
+            compare(Time, GROUP_COMMIT).at_most(1.6),
+            compare(Time, GROUP_COMMIT).of(TASKS).at_most(1.3),
         ],
-        [compare(Time, ONE)],
+    )
+}
+
+fn many_publishers() -> Scenario {
+    scenario(
+        "Durable publish, 64 waiting publishers",
+        senders(64, 12_800),
+        threads_and_file(),
+        [compare(Time, GROUP_COMMIT).at_most(1.3)],
+    )
+}
+
+fn random_arrivals() -> Scenario {
+    scenario(
+        "Durable publish, 8 waiting publishers that arrive at random",
+        Setup {
+            traffic: Traffic::Sleeping(Duration::from_millis(2)),
+            ..senders(8, 800)
+        },
+        threads_and_file(),
+        [compare(Percentile(50.0), GROUP_COMMIT)],
     )
 }
 
