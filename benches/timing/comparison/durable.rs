@@ -71,12 +71,15 @@ pub(crate) fn file(setup: &Setup) -> Sample {
     sample
 }
 
-fn open(directory: &Path) -> (Broker, Topic<Vec<u8>>) {
+fn open(directory: &Path, manual_confirm: bool) -> (Broker, Topic<Vec<u8>>) {
     let broker = Broker::open(directory).unwrap();
-    let config = TopicConfig::new()
+    let mut config = TopicConfig::new()
         .durable_with(RawBytes)
-        .manual_confirm()
         .block_when_full(WATCHDOG);
+    if manual_confirm {
+        config = config.manual_confirm();
+    }
+
     let topic = broker.create_topic("topic", config).unwrap();
     (broker, topic)
 }
@@ -84,14 +87,13 @@ fn open(directory: &Path) -> (Broker, Topic<Vec<u8>>) {
 /// Returns the time that publishing takes, and the time that opening and replaying takes.
 pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
     let directory = directory();
-    let (broker, topic) = open(directory.path());
+    let (broker, topic) = open(directory.path(), !publish_batch);
     topic.flush().unwrap();
     let batches = batches(setup.records, setup.batch);
     let stopwatch = Stopwatch::start();
     for mut batch in batches {
         if publish_batch {
             topic.publish_batch(&mut batch).unwrap();
-            topic.flush().unwrap();
         } else {
             let last = batch
                 .into_iter()
@@ -104,7 +106,7 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
     assert!(report.store_errors.is_empty());
 
     let (stopwatch, mut verifier) = (Stopwatch::start(), Verifier::new(1));
-    let (_broker, topic) = open(directory.path());
+    let (_broker, topic) = open(directory.path(), false);
     let group = topic.group("group", GroupConfig::earliest()).unwrap();
     let mut consumer = group.consumer("consumer").unwrap();
     while let Ok(batch) = consumer.try_recv(usize::MAX) {
@@ -169,7 +171,7 @@ pub(crate) enum Neighbors {
 /// Publishes and confirms one record at a time.
 pub(crate) fn confirm_beside(setup: &Setup, neighbors: Neighbors) -> Sample {
     let directory = directory();
-    let (broker, topic) = open(directory.path());
+    let (broker, topic) = open(directory.path(), true);
     let config = TopicConfig::<Vec<u8>>::new()
         .durable_with(RawBytes)
         .manual_confirm();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ringlog::codec::{MessagePack, Postcard};
 
-use super::common::{PUBLISH_BATCH, THROUGHPUT};
+use super::common::{PUBLISH_BATCH, UNPINNED};
 use crate::durable::{self, Neighbors};
 use crate::runner::harness::{Setup, Traffic};
 use crate::scenario::Metric::{Cpu, Percentile, Time};
@@ -36,7 +36,7 @@ pub(super) fn all() -> Vec<Scenario> {
             Setup {
                 records: 100_000,
                 batch: 1000,
-                ..THROUGHPUT
+                ..UNPINNED
             },
             Vec::from_iter(publishers().into_iter().chain([batch])),
             [
@@ -50,7 +50,7 @@ pub(super) fn all() -> Vec<Scenario> {
             "Durable publish, 1 per sync",
             Setup {
                 records: 300,
-                ..THROUGHPUT
+                ..UNPINNED
             },
             publishers(),
             [compare(Time, FILE), against_kafko()],
@@ -60,7 +60,7 @@ pub(super) fn all() -> Vec<Scenario> {
             Setup {
                 records: 20_000,
                 batch: 1000,
-                ..THROUGHPUT
+                ..UNPINNED
             },
             [
                 Queue::new("ringlog", |setup| durable::ringlog(setup, true).1),
@@ -77,7 +77,7 @@ pub(super) fn all() -> Vec<Scenario> {
             "Durable confirm beside a saturated topic",
             Setup {
                 records: 200,
-                ..THROUGHPUT
+                ..UNPINNED
             },
             beside(Neighbors::Saturated),
             [compare(Time, ALONE)],
@@ -86,7 +86,7 @@ pub(super) fn all() -> Vec<Scenario> {
             "Durable confirm beside 100 idle topics",
             Setup {
                 records: 300,
-                ..THROUGHPUT
+                ..UNPINNED
             },
             beside(Neighbors::Idle),
             [compare(Cpu, ALONE)],
@@ -98,7 +98,7 @@ fn senders(senders: usize, records: u64) -> Setup {
     Setup {
         senders,
         records,
-        ..THROUGHPUT
+        ..UNPINNED
     }
 }
 
@@ -161,7 +161,7 @@ fn default_codec() -> Scenario {
         "Durable flights with the default codec",
         Setup {
             records: 100_000,
-            ..THROUGHPUT
+            ..UNPINNED
         },
         [
             Queue::new("ringlog", |setup| durable::flights(setup, MessagePack)),
