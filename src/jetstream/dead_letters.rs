@@ -252,10 +252,18 @@ impl DeadLetterStream {
         }
 
         // Counting can take a request for each message, so it is the second choice.
-        match self.reader.last_sequence().await? {
-            Some(last) => Ok(last < sequence),
-            None => Ok(self.reader.count_before(sequence).await? >= count),
+        if let Some(last) = self.reader.last_sequence().await? {
+            return Ok(last < sequence);
         }
+
+        let earlier = self.reader.sequences_before(sequence).await?;
+        if earlier.len() as u64 >= count {
+            return Ok(true);
+        }
+
+        // Some of the counted messages may have been deleted before they were reached.
+        let state = self.reader.state().await?;
+        Ok(state.has_none_from(sequence, &earlier))
     }
 
     /// Returns the message with an id, unless it is gone or belongs to another group.
@@ -268,7 +276,7 @@ impl DeadLetterStream {
         Ok(match self.search(id.0).await? {
             Answer::Found(message) if message.sequence != id.0 => Answer::Absent,
             // The message that the server cannot read may be a later one.
-            Answer::Unreadable if self.reader.is_deleted(id.0).await? => Answer::Absent,
+            Answer::Unreadable if self.reader.state().await?.is_deleted(id.0) => Answer::Absent,
             answer => answer,
         })
     }

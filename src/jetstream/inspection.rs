@@ -188,14 +188,16 @@ async fn read_records(
     let stream = &streams.partitions[partition as usize];
     let next = offsets.end.min(offsets.start.saturating_add(READ_LEN));
 
-    let messages = try_join_all((offsets.start..next).map(|offset| stream.get(offset))).await?;
+    let offsets = Vec::from_iter(offsets.start..next);
+    let messages = stream.next_stored_each(&offsets).await?;
 
     let mut records = Vec::new();
-    for (offset, message) in (offsets.start..).zip(messages) {
-        // Retention has removed the record.
-        let Some(message) = message else {
-            continue;
-        };
+    for message in messages.into_iter().flatten() {
+        // A later record takes the place of those that retention has removed.
+        let offset = message.offset();
+        if offset >= next {
+            break;
+        }
 
         let timestamp = message.timestamp;
         let payload = streams.to_payload(stream, offset, timestamp, message.headers, &message.body);

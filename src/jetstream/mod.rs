@@ -6,8 +6,8 @@
 //! set the [options](JetStreamConfig::connect_options) of the client. Because its types are part of
 //! this module's API, a new major version of `async-nats` needs a new major version of ringlog.
 //!
-//! [Scaling out](crate::guides::scaling_out) lists the guarantees that differ from those of a local topic,
-//! and the layout on the server.
+//! The [NATS reference](crate::guides::reference::nats) lists the guarantees that differ from those of a
+//! local topic, and the layout on the server.
 //!
 //! ```no_run
 //! use ringlog::jetstream::JetStreamConfig;
@@ -113,6 +113,7 @@ mod headers;
 #[cfg(feature = "admin")]
 mod inspection;
 mod layout;
+mod listing;
 mod outbox;
 mod partition;
 mod permissions;
@@ -126,6 +127,7 @@ mod stream_config;
 mod stream_reader;
 mod streams;
 mod subject_reader;
+mod subject_state;
 mod tasks;
 #[cfg(test)]
 mod tests;

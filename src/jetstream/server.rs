@@ -74,7 +74,7 @@ pub(super) fn unreadable(stream: &Stream) -> StorageError {
 }
 
 /// Fails if a stream has no leader. Any replica then answers a query, and its state may be old.
-fn check_leader(info: &Info) -> Result<(), StorageError> {
+pub(super) fn check_leader(info: &Info) -> Result<(), StorageError> {
     let cluster = info.cluster.as_ref();
     if cluster.is_none_or(|cluster| cluster.leader.is_some()) {
         return Ok(());
@@ -314,20 +314,6 @@ impl Server {
         let counts = self.subjects(stream, subject).await?;
 
         Ok(counts.get(subject).map_or(0, |&count| count as u64))
-    }
-
-    /// Returns the sequence numbers within a stream's bounds whose messages have been deleted.
-    pub(super) async fn deleted_sequences(
-        &self,
-        stream: &Stream,
-    ) -> Result<Vec<u64>, StorageError> {
-        let name = &stream.cached_info().config.name;
-        let failed = |error| request_failed(format_args!("query the stream `{name}`"), &error);
-
-        let query = stream.info_builder().with_deleted(true);
-        let info = query.fetch().await.map_err(failed)?.info;
-        check_leader(&info)?;
-        Ok(info.state.deleted.unwrap_or_default())
     }
 
     /// Returns what the leader of a stream knows about it.

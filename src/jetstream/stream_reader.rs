@@ -23,7 +23,6 @@ use std::time::Duration;
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use futures_util::StreamExt;
-use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::buffer::{Buffer, FetchedRecord, Generation};
@@ -50,7 +49,7 @@ const MAX_REQUEST_BYTES: usize = 2 << 20;
 const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to request separately at the same time.
 const MAX_LOOKUPS: usize = 32;
-/// About the most inherited records to request between two checks of the stream's history.
+/// The most inherited records to request between two checks of the stream's history.
 const MAX_UNCHECKED: usize = 1024;
 /// The most inherited records that may be active in the buffer, unless its capacity is higher.
 const MAX_INHERITED: usize = 2 * MAX_WAITING as usize;
@@ -233,7 +232,8 @@ impl StreamReader {
     /// Requests the next inherited records. Each reply is the first stored record from one of their
     /// offsets on.
     async fn look_up_inherited(&self) -> Result<Vec<Option<StoredMessage>>, StorageError> {
-        let mut offsets = self.needed.below_end.iter().cloned().flatten().peekable();
+        let offsets = self.needed.below_end.iter().cloned().flatten();
+        let mut offsets = offsets.take(MAX_UNCHECKED).peekable();
         let mut messages = Vec::new();
         let mut bytes = 0;
 
@@ -241,13 +241,9 @@ impl StreamReader {
         let mut count = 1;
         let mut largest = 1;
 
-        while offsets.peek().is_some()
-            && messages.len() < MAX_UNCHECKED
-            && bytes < MAX_REQUEST_BYTES
-        {
+        while offsets.peek().is_some() && bytes < MAX_REQUEST_BYTES {
             let next_offsets = Vec::from_iter(offsets.by_ref().take(count));
-            let lookups = next_offsets.iter().map(|&at| self.stream().next_stored(at));
-            let replies = try_join_all(lookups).await?;
+            let replies = self.stream().next_stored_each(&next_offsets).await?;
 
             for message in replies.iter().flatten() {
                 bytes += message.body.len();

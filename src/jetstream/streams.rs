@@ -38,6 +38,10 @@ const BUCKET_BYTES: u64 = 16 << 20;
 /// includes the subject.
 const STORED_OVERHEAD: u64 = 256;
 
+/// How often a record is requested before it counts as unreadable. One attempt can fail because the
+/// record is stored only after the request, and another because a replica is behind.
+const READ_ATTEMPTS: usize = 3;
+
 /// Returns a stream that has the settings in `config` which matter to ringlog. `required_bytes` is
 /// the limit of a new stream if the account requires one.
 async fn open_stream(
@@ -283,9 +287,15 @@ impl PartitionStream {
     }
 
     /// Returns `None` if the stream does not have the record.
-    pub(super) async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
-        let next = self.next_stored(offset).await?;
+    async fn get(&self, offset: u64) -> Result<Option<StoredMessage>, StorageError> {
+        if let Some(message) = self.reader.get(offset.saturating_add(1)).await? {
+            return Ok(Some(message));
+        }
+        if !self.bounds().await?.contains(&offset) {
+            return Ok(None);
+        }
 
+        let next = self.next_stored(offset).await?;
         Ok(next.filter(|message| message.offset() == offset))
     }
 
@@ -295,9 +305,7 @@ impl PartitionStream {
         &self,
         offset: u64,
     ) -> Result<Option<StoredMessage>, StorageError> {
-        let mut missed = None;
-
-        loop {
+        for _ in 0..READ_ATTEMPTS {
             let message = self.reader.first_from(offset.saturating_add(1)).await?;
             let found = message.as_ref().map(StoredMessage::offset);
             if found == Some(offset) {
@@ -315,13 +323,31 @@ impl PartitionStream {
             }
 
             // The answer may have come from a replica that lacks the record.
-            self.reader.forget_listing().await;
+            self.reader.forget_listing();
+        }
 
-            // The first time, the record may have been stored only after the request.
-            if missed.replace(first) == Some(first) {
-                return Err(unreadable(&self.stream));
+        Err(unreadable(&self.stream))
+    }
+
+    /// Does what [`next_stored`](Self::next_stored) does for some ascending offsets, whose records
+    /// are requested at the same time. Offsets that lead to the same result share one element.
+    pub(super) async fn next_stored_each(
+        &self,
+        offsets: &[u64],
+    ) -> Result<Vec<Option<StoredMessage>>, StorageError> {
+        let sequences = Vec::from_iter(offsets.iter().map(|offset| offset.saturating_add(1)));
+        let replies = self.reader.get_each(&sequences).await?;
+
+        let mut results: Vec<Option<StoredMessage>> = Vec::new();
+        for (&offset, reply) in offsets.iter().zip(replies) {
+            match (results.last(), reply) {
+                (Some(None), _) => break,
+                (Some(Some(previous)), _) if previous.offset() >= offset => {}
+                (_, Some(message)) => results.push(Some(message)),
+                (_, None) => results.push(self.next_stored(offset).await?),
             }
         }
+        Ok(results)
     }
 
     /// Returns the offset of a start or seek target.

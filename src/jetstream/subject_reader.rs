@@ -3,58 +3,37 @@
 //! The reply to a [request](super::stored_message) is a third larger than its message, so it can
 //! exceed `max_payload`. A server sends such a reply to its own clients, but a leaf node closes its
 //! link to the hub when one arrives. If a stream may be behind such a link, a consumer therefore
-//! first lists the sizes of the next messages. The small ones are then requested, and each large
-//! one is read with a consumer of its own.
+//! first [lists](super::listing) the sizes of the next messages, and the small ones are then
+//! requested.
+//!
+//! Any other message is read with a consumer of its own: a large one, one that is far from the others
+//! that the caller wants, and the one after a listed message that has been deleted. Such a consumer
+//! finds and sends its message in one step, so it succeeds however fast the oldest ones are removed.
 //!
 //! A request remains the last resort: for a message with malformed [headers](super::headers), which
 //! no consumer can deliver, and while the stream has reached its limit on consumers.
+
+use std::sync::Arc;
 
 use async_nats::Subject;
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::Stream;
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::consumer;
 use super::headers;
+use super::listing::{self, Listed, Listing, MAX_LISTED};
 use super::server::{Server, request_failed, timestamp, unreadable};
 use super::stored_message::{Lookup, StoredMessage};
+use super::subject_state::SubjectState;
 use crate::error::{StorageError, StorageErrorKind};
-
-/// The most messages that one consumer lists.
-const MAX_LISTED: usize = 256;
+use crate::sync::Mutex;
 
 /// The most bytes that a sequence number takes in a JSON list.
 const MAX_SEQUENCE_LEN: u64 = 21;
-
-/// In a message that a consumer delivers without its body, the length of that body.
-const BODY_LEN: &str = "Nats-Msg-Size";
-
-#[derive(Clone, Copy)]
-struct Listed {
-    sequence: u64,
-    fits_reply: bool,
-}
-
-/// The subject's first messages from a sequence number on, as they were at some time.
-#[derive(Default)]
-struct Listing {
-    from: u64,
-    messages: Vec<Listed>,
-}
-
-impl Listing {
-    /// Returns the first message from a sequence number on, if this listing covers that.
-    fn first_from(&self, sequence: u64) -> Option<Listed> {
-        if sequence < self.from {
-            return None;
-        }
-
-        let mut messages = self.messages.iter().copied();
-        messages.find(|listed| listed.sequence >= sequence)
-    }
-}
 
 /// Reads the messages of one subject.
 ///
@@ -65,8 +44,8 @@ pub(super) struct SubjectReader {
     server: Server,
     stream: Stream,
     subject: Subject,
-    /// This lock is held while the listing is replaced, so that concurrent reads share a consumer.
-    listing: tokio::sync::Mutex<Listing>,
+    /// Later reads use this listing if it covers them.
+    last_listing: Mutex<Arc<Listing>>,
 }
 
 impl SubjectReader {
@@ -75,7 +54,7 @@ impl SubjectReader {
             server: server.clone(),
             stream: stream.clone(),
             subject: subject.clone(),
-            listing: tokio::sync::Mutex::default(),
+            last_listing: Mutex::default(),
         }
     }
 
@@ -85,25 +64,41 @@ impl SubjectReader {
         sequence: u64,
     ) -> Result<Option<StoredMessage>, StorageError> {
         if !self.may_be_behind_link() {
-            return self.request(Lookup::Next(&self.subject, sequence)).await;
+            return self.request_first_from(sequence).await;
         }
 
-        let Some(listed) = self.first_listed(sequence).await? else {
+        let listing = self.listing_for(sequence, sequence).await?;
+        let Some(listed) = listing.first_from(sequence) else {
             return Ok(None);
         };
-
-        // Only this very message is known to fit. A later one must not take its place in the reply.
-        let result = if listed.fits_reply {
-            self.request(Lookup::Sequence(listed.sequence)).await
-        } else {
-            self.read_large(listed.sequence).await
-        };
-
-        // The stream may have changed since it was listed.
-        if !matches!(result, Ok(Some(_))) {
-            self.forget_listing().await;
+        if let Some(message) = self.read_listed(listed).await? {
+            return Ok(Some(message));
         }
-        result
+
+        // The message may have been deleted. So may the first one of a new listing, by the time that
+        // it is requested.
+        let next = self.consume_first_from(listed.sequence).await?;
+
+        // A replica that is behind can still have the deleted message.
+        Ok(next.filter(|next| next.sequence > listed.sequence))
+    }
+
+    /// Returns the message with a sequence number.
+    pub(super) async fn get(&self, sequence: u64) -> Result<Option<StoredMessage>, StorageError> {
+        let listing = self.last_listing.lock().clone();
+
+        self.get_with(&listing, sequence).await
+    }
+
+    /// Does what [`get`](Self::get) does for some ascending sequence numbers, all at the same time.
+    pub(super) async fn get_each(
+        &self,
+        sequences: &[u64],
+    ) -> Result<Vec<Option<StoredMessage>>, StorageError> {
+        let runs = listing::runs(sequences);
+        let messages = try_join_all(runs.into_iter().map(|run| self.get_run(run))).await?;
+
+        Ok(messages.into_iter().flatten().collect())
     }
 
     /// Returns the sequence number of the last message. Behind a link the result is always `None`,
@@ -117,50 +112,50 @@ impl SubjectReader {
         Ok(last.map(|message| message.sequence))
     }
 
-    /// Returns `true` if the stream's state shows that a message has been deleted. The reply can be
-    /// long, because it lists all deletions.
-    pub(super) async fn is_deleted(&self, sequence: u64) -> Result<bool, StorageError> {
+    /// Returns the subject's state. The reply can be long, because it lists the stream's deletions,
+    /// unless they are too many to pass a link.
+    pub(super) async fn state(&self) -> Result<SubjectState, StorageError> {
         let state = self.server.stream_info(&self.stream).await?.state;
-        if sequence < state.first_sequence {
-            return Ok(true);
-        }
+        let deleted_count = state.deleted_count.unwrap_or(0);
 
         // The other half is for the reply's other fields.
         let max_count = self.server.client.max_payload() as u64 / 2 / MAX_SEQUENCE_LEN;
-        let count = state.deleted_count.unwrap_or(0);
-        if count == 0 || (count > max_count && self.may_be_behind_link()) {
-            return Ok(false);
-        }
+        let with_deleted = deleted_count <= max_count || !self.may_be_behind_link();
 
-        let deleted = self.server.deleted_sequences(&self.stream).await?;
-        Ok(deleted.contains(&sequence))
+        SubjectState::query(&self.stream, &self.subject, with_deleted).await
     }
 
-    /// Counts the messages before a sequence number. A failed read makes the count too low.
-    pub(super) async fn count_before(&self, end: u64) -> Result<u64, StorageError> {
-        // An old listing may have messages that have been deleted.
-        self.forget_listing().await;
-
-        let mut count = 0;
+    /// Returns the sequence numbers of the messages before `end`. A failed read leaves some out.
+    pub(super) async fn sequences_before(&self, end: u64) -> Result<Vec<u64>, StorageError> {
+        let mut sequences = Vec::new();
         let mut next = 1;
-        while let Some(sequence) = self.first_sequence(next).await?.filter(|&it| it < end) {
-            count += 1;
-            next = sequence + 1;
+
+        while next < end {
+            let found = self.first_sequences(next).await?;
+            let Some(&last) = found.last() else {
+                break;
+            };
+
+            sequences.extend(found.into_iter().filter(|&sequence| sequence < end));
+            next = last.saturating_add(1);
         }
-        Ok(count)
+        Ok(sequences)
     }
 
     /// Makes the next read ask the server for the messages again.
-    pub(super) async fn forget_listing(&self) {
-        *self.listing.lock().await = Listing::default();
+    pub(super) fn forget_listing(&self) {
+        *self.last_listing.lock() = Arc::default();
     }
 
-    async fn first_sequence(&self, from: u64) -> Result<Option<u64>, StorageError> {
+    /// Returns the sequence numbers of some of the first messages from one on.
+    async fn first_sequences(&self, from: u64) -> Result<Vec<u64>, StorageError> {
         if self.may_be_behind_link() {
-            return Ok(self.first_listed(from).await?.map(|it| it.sequence));
+            let messages = self.list(from).await?;
+            return Ok(messages.iter().map(|listed| listed.sequence).collect());
         }
 
-        Ok(self.first_from(from).await?.map(|it| it.sequence))
+        let first = self.request_first_from(from).await?;
+        Ok(Vec::from_iter(first.map(|message| message.sequence)))
     }
 
     /// Returns `true` unless the stream is on the client's own server or in its cluster.
@@ -182,18 +177,57 @@ impl SubjectReader {
         StoredMessage::get(&self.server, &self.stream, lookup).await
     }
 
-    async fn first_listed(&self, from: u64) -> Result<Option<Listed>, StorageError> {
-        let mut listing = self.listing.lock().await;
-        if let Some(listed) = listing.first_from(from) {
-            return Ok(Some(listed));
+    async fn request_first_from(&self, from: u64) -> Result<Option<StoredMessage>, StorageError> {
+        self.request(Lookup::Next(&self.subject, from)).await
+    }
+
+    /// Reads the messages of one [run](listing::runs). If they are several, they share a listing.
+    async fn get_run(&self, run: &[u64]) -> Result<Vec<Option<StoredMessage>>, StorageError> {
+        let listing = match *run {
+            [first, .., last] if self.may_be_behind_link() => self.listing_for(first, last).await?,
+            _ => self.last_listing.lock().clone(),
+        };
+
+        let reads = run
+            .iter()
+            .map(|&sequence| self.get_with(&listing, sequence));
+        try_join_all(reads).await
+    }
+
+    /// Returns the message with a sequence number, and uses `listing` if that covers it.
+    async fn get_with(
+        &self,
+        listing: &Listing,
+        sequence: u64,
+    ) -> Result<Option<StoredMessage>, StorageError> {
+        let message = if self.may_be_behind_link() {
+            match listing.first_from(sequence) {
+                Some(listed) if listed.sequence == sequence => self.read_listed(listed).await?,
+                Some(_) => None,
+                None => self.consume_first_from(sequence).await?,
+            }
+        } else {
+            self.request_first_from(sequence).await?
+        };
+
+        Ok(message.filter(|message| message.sequence == sequence))
+    }
+
+    /// Returns the last listing if it covers `first` and `last`, or else a new one from `first` on.
+    async fn listing_for(&self, first: u64, last: u64) -> Result<Arc<Listing>, StorageError> {
+        let listing = self.last_listing.lock().clone();
+        if listing.covers(first) && listing.covers(last) {
+            return Ok(listing);
         }
 
-        let messages = self.list(from).await?;
-        let first = messages.first().copied();
-        if first.is_some() {
-            *listing = Listing { from, messages };
+        let listing = Arc::new(Listing {
+            from: first,
+            messages: self.list(first).await?,
+        });
+        if listing.covers(first) {
+            *self.last_listing.lock() = listing.clone();
         }
-        Ok(first)
+        Ok(listing)
     }
 
     /// Returns some of the first messages from a sequence number on.
@@ -204,39 +238,41 @@ impl SubjectReader {
         };
 
         if let Some(messages) = self.consume(config, MAX_LISTED).await? {
-            return Ok(messages
+            let max_payload = self.server.client.max_payload();
+            let listed = messages
                 .iter()
-                .filter_map(|it| self.to_listed(it))
-                .collect());
+                .filter_map(|it| Listed::new(it, max_payload));
+            return Ok(listed.collect());
         }
 
         // The reply itself proves that the message fits.
-        let message = self.request(Lookup::Next(&self.subject, from)).await?;
+        let message = self.request_first_from(from).await?;
         Ok(Vec::from_iter(message.map(|message| Listed {
             sequence: message.sequence,
             fits_reply: true,
         })))
     }
 
-    fn to_listed(&self, message: &Message) -> Option<Listed> {
-        // The server adds its header after those of the publisher.
-        let headers = message.headers.as_ref();
-        let body_len = headers.and_then(|headers| headers.get_last(BODY_LEN));
-        let body_len = body_len.and_then(|len| len.as_str().parse::<usize>().ok());
+    /// Reads a listed message. In place of a large one that is gone, this returns the next one.
+    async fn read_listed(&self, listed: Listed) -> Result<Option<StoredMessage>, StorageError> {
+        // Only this very message is known to fit. A later one must not take its place in the reply.
+        let result = if listed.fits_reply {
+            self.request(Lookup::Sequence(listed.sequence)).await
+        } else {
+            self.consume_first_from(listed.sequence).await
+        };
 
-        // The other half is for the encoding and for the reply's other fields.
-        let max_len = self.server.client.max_payload() / 2;
-        let fits_reply = body_len.is_some_and(|len| len.saturating_add(message.length) <= max_len);
-
-        Some(Listed {
-            sequence: message.info().ok()?.stream_sequence,
-            fits_reply,
-        })
+        // The stream may have changed since it was listed.
+        if !matches!(result, Ok(Some(_))) {
+            self.forget_listing();
+        }
+        result
     }
 
-    async fn read_large(&self, sequence: u64) -> Result<Option<StoredMessage>, StorageError> {
-        let Some(messages) = self.consume(self.consumer_config(sequence), 1).await? else {
-            return self.request(Lookup::Sequence(sequence)).await;
+    /// Reads the first message from a sequence number on, with a consumer of its own.
+    async fn consume_first_from(&self, from: u64) -> Result<Option<StoredMessage>, StorageError> {
+        let Some(messages) = self.consume(self.consumer_config(from), 1).await? else {
+            return self.request_first_from(from).await;
         };
         let Some(message) = messages.first() else {
             return Ok(None);

@@ -18,7 +18,7 @@ use crate::support::*;
 
 /// Returns the usual server, and the newest one if it is installed. Only the newest one closes a
 /// leaf's link after a message that exceeds `max_payload`.
-fn binaries() -> Vec<PathBuf> {
+pub(crate) fn binaries() -> Vec<PathBuf> {
     let newest = nats::install_dir().join("new/nats-server");
     if !newest.exists() {
         eprintln!("skipped the newest server; `scripts/install-nats --new` provides it on Debian");
@@ -28,7 +28,7 @@ fn binaries() -> Vec<PathBuf> {
     vec![nats::binary(), newest]
 }
 
-fn on_hub(config: JetStreamConfig) -> JetStreamConfig {
+pub(crate) fn on_hub(config: JetStreamConfig) -> JetStreamConfig {
     config.domain("hub").replicas(1)
 }
 

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::nats::{Cores, Server};
 
@@ -30,6 +30,8 @@ pub(crate) struct Proxy {
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    /// The time that data takes in each direction.
+    latency: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -51,11 +53,19 @@ struct State {
 impl Proxy {
     /// Starts forwarding from a free loopback port to the server at `url`.
     pub(crate) fn start(url: &str) -> Self {
+        Self::with_latency(url, Duration::ZERO)
+    }
+
+    /// Starts a proxy that delays all data by `latency` in each direction.
+    pub(crate) fn with_latency(url: &str, latency: Duration) -> Self {
         let server: SocketAddr = url.trim_start_matches("nats://").parse().unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let proxy = Self {
             address: listener.local_addr().unwrap(),
-            shared: Arc::default(),
+            shared: Arc::new(Shared {
+                latency,
+                ..Shared::default()
+            }),
         };
         let shared = proxy.shared.clone();
         thread::spawn(move || {
@@ -194,8 +204,14 @@ impl Shared {
     /// Copies one direction of a connection until the connection ends.
     fn forward(&self, id: usize, sockets: &[TcpStream; 2], direction: Direction) -> io::Result<()> {
         let index = direction as usize;
-        let (mut source, mut destination) = (&sockets[index], &sockets[1 - index]);
+        let (mut source, destination) = (&sockets[index], &sockets[1 - index]);
         destination.set_nodelay(true)?;
+        let mut destination: Box<dyn Write> = if self.latency.is_zero() {
+            Box::new(destination)
+        } else {
+            Box::new(DelayLine::new(destination.try_clone()?, self.latency))
+        };
+
         let mut buffer = vec![0; 64 * 1024];
         loop {
             let length = source.read(&mut buffer)?;
@@ -221,6 +237,42 @@ impl Shared {
             // This fails if the connection was cut.
             destination.write_all(&buffer[..length])?;
         }
+    }
+}
+
+/// Passes each write on after a fixed time, without holding up the next one.
+struct DelayLine {
+    /// Each write with the time at which it is due.
+    sender: mpsc::Sender<(Instant, Vec<u8>)>,
+    latency: Duration,
+}
+
+impl DelayLine {
+    fn new(mut destination: TcpStream, latency: Duration) -> Self {
+        let (sender, writes) = mpsc::channel::<(Instant, Vec<u8>)>();
+        thread::spawn(move || {
+            writes.iter().try_for_each(|(due, data)| {
+                thread::sleep(due.saturating_duration_since(Instant::now()));
+                destination.write_all(&data)
+            })
+        });
+
+        Self { sender, latency }
+    }
+}
+
+impl Write for DelayLine {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let due = Instant::now() + self.latency;
+
+        match self.sender.send((due, data.to_vec())) {
+            Ok(()) => Ok(data.len()),
+            Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, stream};
@@ -304,6 +305,21 @@ impl Admin {
             )?);
         }
         Ok(events)
+    }
+
+    /// Publishes events without waiting for each one, and then waits until the stream has them.
+    pub(crate) async fn fill(&self, subject: &'static str, ids: Range<u64>) -> TestResult {
+        for chunk in events(ids).chunks(1000) {
+            let mut replies = Vec::new();
+            for event in chunk {
+                let body = serde_json::to_vec(event)?;
+                replies.push(self.context.publish(subject, body.into()).await?);
+            }
+            for reply in replies {
+                reply.await?;
+            }
+        }
+        Ok(())
     }
 
     /// Changes the settings of a stream, and returns the previous ones.
