@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, SessionDeadline};
+use super::conflicts::Conflicts;
 use super::control::Action;
 use super::dead_letters::DeadLetterStream;
 use super::outbox::Outboxes;
@@ -248,10 +249,16 @@ impl Coordinator {
     async fn heartbeat(&self) -> Result<bool, StorageError> {
         let session = &mut *self.session.lock().await;
 
+        let mut conflicts = Conflicts::new(&self.shared.sessions_key);
         let result = loop {
             match self.try_heartbeat(session).await {
                 Ok(true) => break Ok(session.id.is_some()),
-                Ok(false) => sleep(POLL_INTERVAL.mul_f64(fastrand::f64() / 10.0)).await,
+                Ok(false) => {
+                    if let Err(error) = conflicts.add() {
+                        break Err(error);
+                    }
+                    sleep(POLL_INTERVAL.mul_f64(fastrand::f64() / 10.0)).await;
+                }
                 Err(error) => {
                     // The other processes may have been unable to write too.
                     session.observations.clear();
@@ -509,6 +516,7 @@ impl Coordinator {
         let streams = &self.shared.streams;
         let key = &self.shared.sessions_key;
 
+        let mut conflicts = Conflicts::new(key);
         loop {
             let (revision, sessions) = streams.read::<Sessions>(key).await?;
             let mut sessions = sessions.unwrap_or_default();
@@ -524,6 +532,7 @@ impl Coordinator {
             if new_revision.is_some() {
                 return Ok(());
             }
+            conflicts.add()?;
         }
     }
 

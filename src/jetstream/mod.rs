@@ -98,6 +98,7 @@ mod buffer;
 mod catalog;
 mod checkpoint;
 mod config;
+mod conflicts;
 mod connection;
 mod consumer;
 mod control;

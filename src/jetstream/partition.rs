@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::checkpoint::{MAX_OFFSET, Snapshot, StoredCheckpoint};
+use super::conflicts::Conflicts;
 use super::control::{Action, Control};
 use super::dead_letters::DeadLetterStream;
 use super::dependents::{GroupId, Publishes};
@@ -280,6 +281,7 @@ impl Partition {
         let key = streams.key(group, index);
         let stream = &streams.partitions[index as usize];
 
+        let mut conflicts = Conflicts::new(&key);
         loop {
             let (revision, existing) = streams.read::<Entry>(&key).await?;
             let start = match existing {
@@ -307,6 +309,7 @@ impl Partition {
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
+            conflicts.add()?;
         }
     }
 
@@ -353,6 +356,7 @@ impl Partition {
         let streams = &self.shared.streams;
         let last_record = self.stream().record_before(committed).await?;
 
+        let mut conflicts = Conflicts::new(&self.key);
         loop {
             let (revision, entry) = self.read().await?;
 
@@ -368,6 +372,7 @@ impl Partition {
             if streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok(entry.owner);
             }
+            conflicts.add()?;
         }
     }
 
@@ -455,6 +460,7 @@ impl Partition {
         let streams = &self.shared.streams;
         let limit = max_requests(streams.server.client.max_payload());
 
+        let mut conflicts = Conflicts::new(&self.key);
         loop {
             let (revision, mut entry) = self.read().await?;
             let known = entry.requests.len();
@@ -464,6 +470,7 @@ impl Partition {
             if is_unchanged || streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok((result, entry.owner));
             }
+            conflicts.add()?;
         }
     }
 

@@ -5,6 +5,7 @@
 
 use futures_util::future::try_join_all;
 
+use super::conflicts::Conflicts;
 use super::group::Coordinator;
 use super::partition::Entry;
 use super::streams::Streams;
@@ -43,6 +44,7 @@ impl GroupDeclaration {
         let server = &streams.server;
         let key = streams.key(&self.name, KEY);
 
+        let mut conflicts = Conflicts::new(&key);
         loop {
             let (revision, stored) = server.retry(|| streams.read(&key)).await?;
             let inherited = self.inherited(stored.unwrap_or_default());
@@ -67,6 +69,7 @@ impl GroupDeclaration {
             if server.retry(write).await?.is_some() {
                 return Ok(inherited);
             }
+            conflicts.add()?;
         }
     }
 

@@ -16,6 +16,7 @@ use ringlog::{Broker, Error, GroupConfig, Overflow, PublishError, RecvError, Sta
 use ringlog::{Failure, Receipt, TopicConfig};
 
 use crate::nats::{self, Server};
+use crate::proxy::Proxy;
 use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};
 use crate::support::{assert_invalid, declare_group, retry_timeouts, storage_kind, wait_until};
 use crate::support::{event, keyed, millis, open, publish, run, settings, short_timeouts};
@@ -53,6 +54,37 @@ fn unreachable_server_fails_setup_and_queries() {
         };
         wait_until("the topic opens", reopen).await;
         retry_timeouts(async || topic.group_async("h", GroupConfig::earliest()).await).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn write_that_always_loses_to_another_process_fails() {
+    run(async {
+        let server = Server::start();
+        let proxy = Proxy::start(&server.url());
+        let broker = connect(&proxy.url(), short_timeouts("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = declare_group(&topic).await?;
+
+        // Each compare-and-set now expects a revision that the bucket does not have.
+        proxy.replace("-Subject-Sequence: ".into(), "-Sequence: 99999999".into());
+
+        let (sought, declared) = futures::join!(
+            group.seek_async(0, StartAt::Latest),
+            topic.group_async("h", GroupConfig::earliest()),
+        );
+        assert_eq!(storage_kind(sought), Kind::Unreachable);
+        assert_eq!(storage_kind(declared), Kind::Unreachable);
+
+        let _consumer = group.consumer("m")?;
+        wait_until("the heartbeat's failure is reported", async || {
+            let errors = broker.storage_errors();
+            errors
+                .iter()
+                .any(|e| e.to_string().contains("other processes"))
+        })
+        .await;
         Ok(())
     });
 }
