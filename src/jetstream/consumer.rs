@@ -3,7 +3,7 @@
 
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull};
-use async_nats::jetstream::stream::{ConsumerErrorKind, Stream};
+use async_nats::jetstream::stream::{ConsumerError, ConsumerErrorKind, Stream};
 
 use super::server::request_failed;
 use crate::error::{StorageError, StorageErrorKind};
@@ -22,27 +22,43 @@ pub(super) fn config(start_sequence: u64) -> pull::Config {
 /// Creates a consumer. `action` describes the read in errors.
 pub(super) async fn create(
     stream: &Stream,
-    config: pull::Config,
+    mut config: pull::Config,
     action: &str,
 ) -> Result<PullConsumer, StorageError> {
-    let error = match stream.create_consumer(config).await {
-        Ok(consumer) => return Ok(consumer),
-        Err(error) => error,
+    let mut created = stream.create_consumer(config.clone()).await;
+
+    // An account can have a tier of limits for each number of replicas, and the server refuses a
+    // consumer whose own number has none. The stream's number must have one.
+    if created.as_ref().is_err_and(lacks_tier) {
+        config.num_replicas = stream.cached_info().config.num_replicas;
+        created = stream.create_consumer(config).await;
+    }
+
+    created.map_err(|error| creation_failed(action, &error))
+}
+
+fn lacks_tier(error: &ConsumerError) -> bool {
+    let ConsumerErrorKind::JetStream(error) = error.kind() else {
+        return false;
     };
 
+    error.error_code() == ErrorCode::NO_LIMITS
+}
+
+fn creation_failed(action: &str, error: &ConsumerError) -> StorageError {
     // The client has the server's error in the kind, and not among the causes.
     let ConsumerErrorKind::JetStream(error) = error.kind() else {
-        return Err(request_failed(action, &error));
+        return request_failed(action, error);
     };
     if error.error_code() != ErrorCode::MAXIMUM_CONSUMERS_LIMIT {
-        return Err(request_failed(action, &error));
+        return request_failed(action, &error);
     }
 
     let details = format!(
         "failed to {action}: the stream has reached its limit on consumers, in which an abandoned \
          one counts for five request timeouts; raise `max_consumers` of the account or the stream"
     );
-    Err(StorageError::new(StorageErrorKind::Rejected, details))
+    StorageError::new(StorageErrorKind::Rejected, details)
 }
 
 /// Returns how many of `wanted` messages one request may ask for. The server gives each consumer
