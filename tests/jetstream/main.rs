@@ -30,6 +30,7 @@ mod outputs;
 mod proxy;
 mod publish;
 mod recovery;
+mod repeated_publish;
 mod retries;
 mod running_feed;
 mod runtime;

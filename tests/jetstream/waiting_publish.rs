@@ -27,7 +27,7 @@ type Published = Result<Confirmation, PublishError<Event>>;
 type Form = fn(&RemoteTopic<Event>, Event) -> Published;
 
 /// The ways of publishing that wait for the server.
-const FORMS: [Form; 5] = [
+pub(crate) const FORMS: [Form; 5] = [
     |topic, event| topic.publish(event),
     |topic, event| topic.publish_to(0, event),
     |topic, event| topic.publish_timeout(event, WATCHDOG),
