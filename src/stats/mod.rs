@@ -81,9 +81,10 @@ pub enum DeliveryState {
     /// The group has finished with the record, but does not know whether it was acknowledged.
     ///
     /// This is the state of a record that the group started after, skipped, lost, dropped or
-    /// filtered, or whose dead letter is no longer in memory. The group does not remember each of
-    /// those. An acknowledged record therefore also has this state if the group has ever dropped or
-    /// filtered a record of the partition. It can also have this state once it has left the log.
+    /// filtered, or whose dead letter has been removed or can no longer be read. The group does not
+    /// remember each of those. An acknowledged record therefore also has this state if the group has
+    /// ever dropped or filtered a record of the partition. It can also have this state once it has
+    /// left the log.
     Passed,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,
