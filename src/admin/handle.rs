@@ -436,14 +436,20 @@ impl Admin {
     /// group, and returns what that has done. See that method for an example.
     ///
     /// If the plan repeats records, the seek also repeats those that the group has settled since.
-    /// A plan for [`StartAt::Earliest`] goes to the record that is the earliest now.
+    /// A plan that repeats none repeats no settled record. If a running group has passed its
+    /// offset, the seek skips the unsettled records below that, and leaves the later ones as they
+    /// are. A plan for [`StartAt::Earliest`] goes to the record that is the earliest now.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::OutdatedSeekPlan`], and moves nothing, if an offset of the plan is no longer
-    /// retained, if the seek would skip more records in a partition than the plan says, or if it
-    /// would repeat records although the plan repeats none. On a remote topic, that check does not
-    /// see what an owner settles during the call.
+    /// Returns [`Error::OutdatedSeekPlan`], and moves nothing, if the seek would skip more records
+    /// or cancel more redrives in a partition than the plan says, or if the plan repeats records
+    /// and one of its offsets is no longer retained.
+    ///
+    /// A directory also returns that error if the group has passed the offset of a plan that
+    /// repeats nothing. For a remote group, that is an error only if it still has redriven records,
+    /// or unsettled ones below that offset. On a remote topic, these checks do not see what an
+    /// owner has yet to commit.
     ///
     /// Also returns the errors of [`seek`](Self::seek). Among them is [`Error::PartialSeek`], if the
     /// plan becomes outdated after the first partition has moved.

@@ -134,20 +134,34 @@ impl<'a> RemotePlanner<'a> {
     fn apply(&self, plan: &SeekPlan) -> Result<Vec<PartitionSeek>, Error> {
         let mut checked = Vec::new();
         for seek in plan.confirmed() {
-            let now = self.effect(seek.shown.partition, seek.target())?;
+            let mut now = self.effect(seek.shown.partition, seek.target())?;
 
-            seek.check(&now)?;
-            checked.push(now);
+            // A server can only restart a group, so one that has passed the target must either stay
+            // as it is or get a new plan.
+            let has_passed = now.replayed > 0 && !seek.may_replay;
+            let stays = has_passed && now.skipped == 0 && now.cancelled_redrives == 0;
+
+            if stays {
+                now.offset = now.committed;
+                now.replayed = 0;
+            } else {
+                seek.check(&now)?;
+            }
+            checked.push((now, stays));
         }
 
-        until_failure(checked.into_iter().map(|now| {
-            let offset = self.group.seek(now.partition, StartAt::Offset(now.offset));
+        until_failure(checked.into_iter().map(|(now, stays)| {
+            let done = if stays { Ok(now) } else { self.seek(now) };
 
-            (
-                now.partition,
-                offset.map(|offset| PartitionSeek { offset, ..now }),
-            )
+            (now.partition, done)
         }))
+    }
+
+    fn seek(&self, planned: PartitionSeek) -> Result<PartitionSeek, Error> {
+        let to = StartAt::Offset(planned.offset);
+        let offset = self.group.seek(planned.partition, to)?;
+
+        Ok(PartitionSeek { offset, ..planned })
     }
 
     fn effect(&self, partition: u32, to: StartAt) -> Result<PartitionSeek, Error> {
@@ -160,6 +174,7 @@ impl<'a> RemotePlanner<'a> {
             offset,
             skipped: backlog.unsettled_below(offset),
             replayed: backlog.settled_from(offset),
+            cancelled_redrives: self.group.inner.partition(partition).unsettled_redrives(),
             keep_from: offset,
         })
     }

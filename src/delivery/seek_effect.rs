@@ -54,7 +54,24 @@ impl Progress {
             offset,
             skipped: effect.count_passed(),
             replayed: effect.replayed,
+            cancelled_redrives: self.window.unsettled_redrives(),
             keep_from: requested,
         }
+    }
+
+    /// Does what [`seek_and_keep`](Self::seek_and_keep) does to the records below `offset` and to
+    /// the redriven ones, and returns how many it has skipped. The later records stay as they are.
+    #[cfg(feature = "admin")]
+    pub(crate) fn skip_below(&mut self, requested: u64, offset: u64) -> u64 {
+        self.window.withdraw_redrives();
+
+        for offsets in self.seek_effect(requested, offset).passed {
+            self.window.fence(offsets.clone());
+            self.withhold(offsets);
+        }
+
+        let skipped = self.intake.skip_below(&mut self.window, requested, offset);
+        self.debug_assert_invariants();
+        skipped
     }
 }

@@ -45,6 +45,12 @@ impl PartitionView<'_> {
             .inspect(|progress| progress.window.has_only_postponements())
     }
 
+    /// Returns the number of the partition's redriven records that are not settled again yet.
+    pub(crate) fn unsettled_redrives(self) -> u64 {
+        self.cursor()
+            .inspect(|progress| progress.window.unsettled_redrives())
+    }
+
     /// Returns the lowest redriven record of the partition that a member could receive now.
     pub(crate) fn first_due_redriven(self) -> Option<u64> {
         self.cursor()

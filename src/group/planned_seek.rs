@@ -2,14 +2,25 @@
 //!
 //! Planning only reads. Applying computes the effect again in the critical section that moves the
 //! group, so no ack can come between that check and the seek. All methods here block.
+//!
+//! A running group may pass the target while the operator reads the plan. If that plan repeats no
+//! record, the group then only skips what it has left below the target, and does not move back.
 
-use super::control::requested_offset;
+use super::control::{requested_offset, require_reached_halt};
 use super::state::PartitionView;
-use super::target::{check_start, resolve_target};
+use super::target::{check_start, is_refused_replay, resolve_target};
 use crate::delivery::progress::Progress;
 use crate::error::Error;
 use crate::policy::StartAt;
 use crate::policy::seek_plan::{ConfirmedSeek, PartitionSeek};
+
+/// How a confirmed seek is carried out.
+enum Action {
+    /// The group restarts at the target.
+    Restart(PartitionSeek),
+    /// The group has passed the target, and skips its unsettled records below that.
+    Skip(PartitionSeek),
+}
 
 impl PartitionView<'_> {
     /// Returns what a seek would do now, or the error with which it would be refused.
@@ -39,10 +50,17 @@ impl PartitionView<'_> {
         let target = self.group.prepare_seek(self.index, seek.target())?;
 
         let done = self.reposition(target, |progress, offset, bounds| {
-            let now = self.plan_again(seek, progress, offset, bounds)?;
-
-            progress.seek_and_keep(now.keep_from, offset, false);
-            Ok(now)
+            match self.plan_again(seek, progress, offset, bounds)? {
+                Action::Restart(now) => {
+                    progress.seek_and_keep(now.keep_from, now.offset, false);
+                    Ok(now)
+                }
+                Action::Skip(now) => Ok(PartitionSeek {
+                    skipped: progress.skip_below(now.keep_from, now.offset),
+                    offset: now.offset.max(progress.window.committed()),
+                    ..now
+                }),
+            }
         })?;
 
         self.group.membership.start_poll_deadlines(self.index);
@@ -56,14 +74,49 @@ impl PartitionView<'_> {
         progress: &Progress,
         offset: u64,
         (start, end): (u64, u64),
-    ) -> Result<PartitionSeek, Error> {
+    ) -> Result<Action, Error> {
+        if let Some(now) = self.plan_skip(seek, progress, offset, end) {
+            seek.check(&now)?;
+            require_reached_halt(&progress.window, now.offset)?;
+            return Ok(Action::Skip(now));
+        }
+
         let keep_from = keep_from(seek.shown.keep_from, offset, start);
         let now = progress.plan_seek(self.index, keep_from, offset);
 
-        // A group that has passed the target needs a new plan, and not advice on replaying.
+        // An outdated plan needs a new one, and not advice on replaying.
         seek.check(&now)?;
         self.check_seek(seek.target(), &progress.window, offset, end)?;
-        Ok(now)
+        Ok(Action::Restart(now))
+    }
+
+    /// If the plan repeats nothing and the group has passed its target, returns what is left to
+    /// skip. The log ends at `end`, and has resolved the target to `offset`.
+    fn plan_skip(
+        self,
+        seek: ConfirmedSeek,
+        progress: &Progress,
+        offset: u64,
+        end: u64,
+    ) -> Option<PartitionSeek> {
+        if seek.may_replay {
+            return None;
+        }
+
+        // The start of the log may have passed the target too.
+        let target = match seek.target() {
+            StartAt::Offset(shown) => shown.min(offset),
+            _ => offset,
+        };
+        let now = progress.plan_seek(self.index, seek.shown.keep_from.min(target), target);
+
+        // The records that it has passed need not be settled, if the retry queue has copies of them.
+        let needed_from = progress.window.gating_offset();
+        let has_passed = now.replayed > 0
+            || target < offset
+            || is_refused_replay(seek.target(), needed_from, self.log(), end);
+
+        has_passed.then_some(PartitionSeek { replayed: 0, ..now })
     }
 
     /// Does what [`reposition`](Self::reposition) does for an operation that only reads. It neither

@@ -7,8 +7,9 @@ use crate::error::Error;
 
 /// The offsets to which a seek moves a group, and the records that it skips and repeats.
 ///
-/// The counts are the amounts that the seek adds to the group's
-/// [counters](crate::stats::Counters) of the same names.
+/// `skipped` and `replayed` are the amounts that the seek adds to the group's
+/// [counters](crate::stats::Counters) of the same names. They can include records that the group's
+/// filter excludes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SeekPlan {
@@ -16,6 +17,10 @@ pub struct SeekPlan {
     pub skipped: u64,
     /// The settled records that become unsettled again, in all partitions.
     pub replayed: u64,
+    /// The redriven records whose deliveries end, in all partitions. Their dead letters stay. On a
+    /// remote topic, this covers only the partitions that this process owns.
+    #[serde(default)]
+    pub cancelled_redrives: u64,
     /// The partitions in which the group moves, in index order.
     pub partitions: Vec<PartitionSeek>,
     /// Whether the target is the earliest retained record, wherever that is at the time of the seek.
@@ -36,6 +41,9 @@ pub struct PartitionSeek {
     pub skipped: u64,
     /// The settled records that become unsettled again.
     pub replayed: u64,
+    /// The redriven records whose deliveries end.
+    #[serde(default)]
+    pub(crate) cancelled_redrives: u64,
     /// If the log starts at `offset`, the retry queue keeps its copies from this offset on.
     pub(crate) keep_from: u64,
 }
@@ -50,6 +58,7 @@ impl SeekPlan {
         Self {
             skipped: total(|seek| seek.skipped),
             replayed: total(|seek| seek.replayed),
+            cancelled_redrives: total(|seek| seek.cancelled_redrives),
             partitions,
             is_to_earliest,
         }
@@ -70,7 +79,8 @@ impl SeekPlan {
 pub(crate) struct ConfirmedSeek {
     pub(crate) shown: PartitionSeek,
     is_to_earliest: bool,
-    may_replay: bool,
+    /// Whether the plan repeats records in any partition.
+    pub(crate) may_replay: bool,
 }
 
 impl ConfirmedSeek {
@@ -88,8 +98,9 @@ impl ConfirmedSeek {
         let has_same_target = self.is_to_earliest || now.offset == self.shown.offset;
 
         // A running group keeps settling records, so a replay may be longer than the one shown.
-        let has_other_effect =
-            now.skipped > self.shown.skipped || (now.replayed > 0 && !self.may_replay);
+        let has_other_effect = now.skipped > self.shown.skipped
+            || now.cancelled_redrives > self.shown.cancelled_redrives
+            || (now.replayed > 0 && !self.may_replay);
 
         if has_same_target && !has_other_effect {
             return Ok(());

@@ -43,7 +43,12 @@ export async function confirmSeek(app, names) {
     onOutdated: () => form.loadPlan(),
     route: "apply-seek",
     body: () => ({ ...names, plan: form.plan }),
-    report: (done) => ({ text: `${describePositions(done)} The seek ${describeCounts(done)}.` }),
+    report: (done) => ({
+      text: [
+        `${describePositions(done)} The seek ${describeCounts(done)}.`,
+        describeRedrives("It has cancelled", done),
+      ],
+    }),
   });
   form.loadPlan();
 }
@@ -158,7 +163,7 @@ class SeekForm {
       h("p", { class: "effect", "aria-live": "polite" }, this.#effect()),
       this.plan && h("p", {}, this.#destination()),
       refusal && h("p", { class: "no-replay" }, ui.prose(forwardOnly(refusal))),
-      h("p", { class: "muted" }, "Running handlers finish, but their results no longer count."),
+      h("p", { class: "muted" }, "Running handlers finish, but their results may no longer count."),
     ];
   }
 
@@ -198,6 +203,7 @@ class SeekForm {
         ? "The group continues at the earliest record that is retained when you confirm."
         : describePositions(this.plan),
       replayed > 0 && " It also repeats the records that it settles until you confirm.",
+      describeRedrives("The seek cancels", this.plan),
     ];
   }
 }
@@ -211,6 +217,12 @@ function describeCounts(plan) {
   const replayed = format.count(plan.replayed, "settled record");
 
   return `skips ${skipped}, and repeats ${replayed}`;
+}
+
+function describeRedrives(opening, { cancelled_redrives: count }) {
+  const records = format.count(count, "record");
+
+  return count > 0 && ` ${opening} the redrive of ${records}, whose dead letters stay.`;
 }
 
 function describePositions({ partitions }) {

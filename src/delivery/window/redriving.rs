@@ -202,6 +202,21 @@ impl Window {
         mem::take(&mut self.retries_mut().acked_redriven)
     }
 
+    /// Fences and removes the redriven records, except those that are getting a new dead letter.
+    #[cfg(feature = "admin")]
+    pub(in crate::delivery) fn withdraw_redrives(&mut self) {
+        let retries = self.retries.iter();
+        let records = retries.flat_map(|retries| retries.redriven().offsets());
+
+        for offset in Vec::from_iter(records) {
+            self.fence(offset..offset + 1);
+
+            if self.spans.span_of(offset).is_none() {
+                self.remove_from_queue(offset);
+            }
+        }
+    }
+
     /// Removes all redriven records. The caller has removed all spans.
     pub(super) fn cancel_redrives(&mut self) {
         let retries = self.retries.iter();

@@ -1,11 +1,15 @@
 //! The plan of a seek says what the seek does, and only a plan that still holds is applied.
 
+use std::ops::Range;
+
 use ringlog::admin::{Admin, SeekPlan};
 use ringlog::config::RetentionPolicy;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Consumer, DeliveryOrder, Error, Group, GroupConfig, RetryPolicy, StartAt, Topic, TopicConfig,
+    Consumer, DeliveryOrder, Error, Failure, Group, GroupConfig, RetryPolicy, StartAt, Topic,
+    TopicConfig,
 };
+use serde_json::json;
 
 use crate::support::local_backends::BACKENDS;
 use crate::support::*;
@@ -176,16 +180,131 @@ fn plan_whose_offset_is_removed_is_outdated_unless_it_is_for_the_earliest_record
 }
 
 #[test]
-fn plan_that_only_skips_moves_no_partition_once_the_group_has_passed_it() -> TestResult {
+fn plan_that_only_skips_repeats_nothing_once_the_group_has_passed_it() -> TestResult {
     let replayable = TopicConfig::new().retention(RetentionPolicy::Recent);
 
     for config in [TopicConfig::new(), replayable] {
         let mut small = Small::with(config, GroupConfig::earliest())?;
         let plan = small.plan(None, StartAt::Latest)?;
 
-        small.publish_and_process(1, 1);
-        small.assert_outdated(&plan);
+        small.publish_and_process(1, 2);
+        small.topic.publish_to(1, 2)?;
+        let in_flight = small.consumer.try_recv(1)?.detach();
+
+        let done = small.apply(&plan)?;
+        assert_eq!([announced(&done), counted(&small.group)], [(0, 0); 2]);
+        assert_eq!(done.partitions[1].offset, 2);
+
+        in_flight.ack()?;
+        assert_eq!(small.group.stats().unacked, 0);
     }
+    Ok(())
+}
+
+#[test]
+fn plan_that_only_skips_leaves_the_later_records_as_they_are() -> TestResult {
+    for backend in BACKENDS {
+        for order in [DeliveryOrder::Shared, DeliveryOrder::Key] {
+            let simulator = backend.simulator();
+            let admin = Admin::new(simulator.broker());
+            let topic = simulator.broker().create_topic("t", backend.config())?;
+            let group = topic.group("g", retrying(order))?;
+            let stage = GroupConfig::earliest().after(["g"]).order_only();
+            let stage = topic.group("stage", stage)?;
+            let mut consumer = group.consumer("m")?;
+            let publish = |values: Range<u64>| {
+                topic.publish_batch(&mut values.collect()).unwrap();
+                simulator.run_until_idle();
+            };
+
+            // The handler of offset 0 hangs, and offset 3 waits for a retry.
+            publish(0..5);
+            let hung = consumer.try_recv(1)?.detach();
+            process(&mut consumer);
+            let plan = admin.plan_seek("t", "g", None, StartAt::Latest)?;
+
+            publish(5..9);
+            process(&mut consumer);
+            let done = admin.apply_seek("t", "g", &plan)?;
+            assert_eq!([announced(&done), counted(&group)], [(2, 0); 2]);
+            assert!(hung.ack().is_err());
+            assert_eq!(consume(&mut consumer), [0; 0]);
+
+            let retries = group.retries(0, 0, 9)?;
+            let waiting = retries.iter().map(|it| (it.position, it.failed_attempts));
+            assert_eq!(Vec::from_iter(waiting), [(at(0, 6), 1)]);
+
+            simulator.advance(secs(3600));
+            assert_eq!(consume(&mut consumer), [6]);
+            simulator.run_until_idle();
+            assert_eq!(consume(&mut stage.consumer("m")?), [1, 2, 4, 5, 6, 7, 8]);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn plan_that_only_skips_can_end_inside_a_batch() -> TestResult {
+    let mut small = Small::with(TopicConfig::new(), GroupConfig::earliest())?;
+    let publish = |value| small.topic.publish_to(0, value).unwrap();
+    publish(0);
+    publish(1);
+    let plan = small.plan(Some(0), StartAt::Offset(1))?;
+
+    publish(2);
+    let first = small.consumer.try_recv(2)?.detach();
+    small.consumer.try_recv(1)?.ack()?;
+
+    assert_eq!(announced(&small.apply(&plan)?), (1, 0));
+    assert_eq!(small.group.stats().unacked, 1);
+
+    first.ack()?;
+    assert_eq!(small.group.stats().unacked, 0);
+    assert_eq!(small.group.stats().counters.acked, 2);
+    Ok(())
+}
+
+#[test]
+fn plan_counts_the_redrives_that_its_seek_cancels() -> TestResult {
+    let cancelled = |plan: &SeekPlan| json!(plan)["cancelled_redrives"].clone();
+
+    for later_records in [0, 1] {
+        let mut small = Small::new(retrying(DeliveryOrder::Shared))?;
+        small.topic.publish_to(0, 0)?;
+        small.consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+        let early = small.plan(None, StartAt::Latest)?;
+
+        _ = small.group.redrive(dead_letter_ids(&small.group))?;
+        let redriven = small.consumer.try_recv(1)?.detach();
+        small.assert_outdated(&early);
+
+        let plan = small.plan(None, StartAt::Latest)?;
+        small.publish_and_process(0, later_records);
+        let done = small.apply(&plan)?;
+        assert_eq!([cancelled(&plan), cancelled(&done)], [1, 1]);
+
+        assert!(redriven.ack().is_err());
+        assert_eq!(consume(&mut small.consumer), [0; 0]);
+        assert_eq!(small.group.stats().dead_letters, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_among_waiting_records_is_not_refused_as_a_move_backward() -> TestResult {
+    let mut small = Small::with(TopicConfig::new(), retrying(DeliveryOrder::Shared))?;
+    small.publish_and_process(0, 8);
+
+    let refusal = |offset| {
+        let result = small.plan(Some(0), StartAt::Offset(offset));
+        result.unwrap_err().to_string()
+    };
+    assert!(refusal(2).contains("cannot move backward"));
+
+    let forward = refusal(5);
+    assert!(!forward.contains("backward"), "{forward}");
+    assert!(forward.contains("wait for a retry"), "{forward}");
+    assert!(forward.contains("offset 8 or later"), "{forward}");
     Ok(())
 }
 

@@ -298,9 +298,13 @@ async fn plan_for_many_partitions_is_applied_unless_it_is_outdated() {
     let seek = get_plan().await;
     topic.publish_to(1999, 7).unwrap();
     group.seek(1999, ringlog::StartAt::Latest).unwrap();
+    assert_eq!(apply(seek, "passed").await, 200);
 
-    assert_eq!(apply(seek, "first").await, 412);
-    assert_eq!(apply(get_plan().await, "second").await, 200);
+    // This plan would now skip a record that it has not counted.
+    let seek = get_plan().await;
+    group.seek(1999, ringlog::StartAt::Earliest).unwrap();
+    assert_eq!(apply(seek, "outdated").await, 412);
+    assert_eq!(apply(get_plan().await, "current").await, 200);
 }
 
 #[cfg(feature = "durable")]

@@ -114,10 +114,8 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
 
 /// Seeks to the target itself. No plan has been shown, so a busy group must not make this fail.
 fn seek_at_once(request: GetSeekPlan, target: &Target, out: &Output) -> Result<Vec<Position>> {
-    // Unlike a seek, its plan refuses an offset beyond the end.
-    if matches!(request.to, StartAt::Offset(_)) {
-        target.call(&request)?;
-    }
+    // Unlike a seek, its plan counts the redrives, and refuses an offset beyond the end.
+    let plan = target.call(&request)?;
 
     let positions = target.call(&Seek {
         topic: request.topic,
@@ -127,6 +125,9 @@ fn seek_at_once(request: GetSeekPlan, target: &Target, out: &Output) -> Result<V
     })?;
 
     note_removed_offset(request.to, &positions, out);
+    if let Some(redrives) = describe_redrives(&plan) {
+        out.note(&redrives);
+    }
     Ok(positions)
 }
 
@@ -204,5 +205,13 @@ fn describe(name: &GroupName, plan: &SeekPlan) -> Vec<String> {
             "The group receives {records} again, and any that it settles until you confirm."
         ));
     }
+    lines.extend(describe_redrives(plan));
     lines
+}
+
+fn describe_redrives(plan: &SeekPlan) -> Option<String> {
+    let records = count(plan.cancelled_redrives, "record");
+
+    (plan.cancelled_redrives > 0)
+        .then(|| format!("The seek cancels the redrive of {records}, whose dead letters stay."))
 }
