@@ -327,6 +327,10 @@ impl Admin {
 
 /// Changing.
 ///
+/// If a durable topic stores the group, each change other than a redrive is on disk when its call
+/// returns. The call can then also return the errors of [`Topic::flush`](crate::Topic::flush), in
+/// which case the change holds only until a restart.
+///
 /// # Examples
 ///
 /// This redrives the oldest dead letters of a group:

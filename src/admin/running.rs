@@ -90,12 +90,40 @@ impl Running {
     fn find_group(&self, name: GroupName<'_>) -> Result<UntypedGroup, Error> {
         find_group(&self.find_topic(name.topic)?.state, name.group)
     }
+
+    /// Changes a group, and waits until a crash would no longer undo that.
+    fn change<R>(
+        &self,
+        name: GroupName<'_>,
+        change: impl FnOnce(&UntypedGroup) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        let group = self.find_group(name)?;
+        let result = change(&group);
+
+        if matches!(result, Ok(_) | Err(Error::PartialSeek { .. })) {
+            store_changes(&group)?;
+        }
+        result
+    }
 }
 
 fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
     let groups = topic.groups();
 
     groups.iter().map(|group| group.name.clone()).collect()
+}
+
+/// Waits until the changes to a group are on disk, if a durable topic stores it.
+fn store_changes(group: &UntypedGroup) -> Result<(), Error> {
+    if !group.inner.settings.is_stored() {
+        return Ok(());
+    }
+
+    // A group becomes read-only before its last checkpoint, which otherwise has the changes.
+    if group.inner.dead_letters.is_read_only() {
+        return Err(group.topic.explain_closed(Error::Closed));
+    }
+    complete(group.topic.backend.flush(group.waits(Mode::Block)))
 }
 
 impl Target for Running {
@@ -233,12 +261,7 @@ impl Target for Running {
         if !paused {
             group.set_paused(false);
         }
-
-        // A group becomes read-only before its last checkpoint, which otherwise has this change.
-        if group.dead_letters.is_read_only() {
-            return Err(handle.topic.explain_closed(Error::Closed));
-        }
-        complete(handle.topic.backend.flush(handle.waits(Mode::Block)))
+        store_changes(&handle)
     }
 
     fn seek(
@@ -247,7 +270,7 @@ impl Target for Running {
         partition: Option<u32>,
         to: StartAt,
     ) -> Result<Vec<Position>, Error> {
-        seek::seek(&self.find_group(name)?, partition, to)
+        self.change(name, |group| seek::seek(group, partition, to))
     }
 
     fn plan_seek(
@@ -260,15 +283,15 @@ impl Target for Running {
     }
 
     fn apply_seek(&self, name: GroupName<'_>, plan: &SeekPlan) -> Result<SeekPlan, Error> {
-        seek::apply(&self.find_group(name)?, plan)
+        self.change(name, |group| seek::apply(group, plan))
     }
 
     fn retry_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {
-        self.find_group(name)?.retry_now(position)
+        self.change(name, |group| group.retry_now(position))
     }
 
     fn dead_letter_now(&self, name: GroupName<'_>, position: Position) -> Result<bool, Error> {
-        self.find_group(name)?.dead_letter_now(position)
+        self.change(name, |group| group.dead_letter_now(position))
     }
 
     fn redrive(&self, name: GroupName<'_>, ids: &[DeadLetterId]) -> Result<RedriveReport, Error> {
@@ -280,9 +303,7 @@ impl Target for Running {
         name: GroupName<'_>,
         ids: &[DeadLetterId],
     ) -> Result<usize, Error> {
-        let group = self.find_group(name)?;
-
-        group.delete_dead_letters(ids.iter().copied())
+        self.change(name, |group| group.delete_dead_letters(ids.iter().copied()))
     }
 
     #[cfg(all(feature = "durable", not(ringlog_loom)))]

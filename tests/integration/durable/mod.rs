@@ -19,6 +19,7 @@ mod job_queue;
 mod large_logs;
 mod lifecycle;
 mod long_queue;
+mod operator;
 mod outage;
 mod pause;
 mod recovery;
