@@ -188,6 +188,9 @@ impl Admin {
     /// Returns up to `limit` records of a partition from an offset on, or its last `limit` records
     /// if `from` is `None`. An offset outside the log stands for its start or its end.
     ///
+    /// A record that waits for a retry or is redriven can have left the log, because its group has a
+    /// copy. In memory and on disk, a running broker shows such records before the start of the log.
+    ///
     /// This moves no group and retains no record. A record that is removed during the call is left
     /// out, and so is one that is older than the topic's `max_age`. Consecutive records that the
     /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.

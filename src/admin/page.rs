@@ -26,6 +26,14 @@ pub(super) struct Selection<'a> {
 }
 
 impl Selection<'_> {
+    /// Returns the most records that a page examines.
+    pub(super) fn span(&self) -> usize {
+        match self.key {
+            Some(_) if self.limit > 0 => MAX_SEARCHED,
+            _ => self.limit,
+        }
+    }
+
     pub(super) fn includes(&self, key: Option<&str>) -> bool {
         self.key.is_none() || self.key == key
     }
@@ -59,10 +67,7 @@ impl<'a> PageBuilder<'a> {
         retained: Range<u64>,
         oldest_time: Timestamp,
     ) -> Self {
-        let span = match selection.key {
-            Some(_) if selection.limit > 0 => MAX_SEARCHED as u64,
-            _ => selection.limit as u64,
-        };
+        let span = selection.span() as u64;
         let start = selection.from.unwrap_or(retained.end.saturating_sub(span));
         let start = start.clamp(retained.start, retained.end);
 
@@ -131,9 +136,19 @@ impl<'a> PageBuilder<'a> {
         });
 
         // A search can fill its page before it has examined all of its records.
-        if self.page.records.len() == self.selection.limit {
+        if self.is_full() {
             self.end = offset + 1;
         }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.page.records.len() == self.selection.limit
+    }
+
+    /// Ends the page, so that the next one starts at `next`.
+    pub(super) fn end_at(&mut self, next: u64) {
+        self.page.next = next;
+        self.end = next;
     }
 
     /// Moves to the next offset.

@@ -1,7 +1,9 @@
 //! Reading the records and the dead letters of a running broker.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::page::{Content, PageBuilder, Selection};
@@ -16,6 +18,7 @@ use crate::error::Error;
 use crate::error::causes::WithCauses;
 use crate::executor::mode::{Mode, complete};
 use crate::executor::with_stack_for;
+use crate::group::GroupState;
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::sync::unwind;
@@ -86,7 +89,10 @@ impl PageReader<'_> {
         let log = log.ok_or(Error::PartitionNotFound(partition))?;
 
         let oldest_time = self.oldest_time(|max_age| log.retention_time(max_age).time);
-        let mut page = PageBuilder::new(self.selection, retained(log), oldest_time);
+        let retained = retained(log);
+        let mut page = PageBuilder::new(self.selection, retained.clone(), oldest_time);
+
+        self.read_waiting(log, retained, &mut page);
 
         // The storage comes first, because a reader of the ring pins a page, which publishers then
         // have to replace.
@@ -132,34 +138,90 @@ impl PageReader<'_> {
         }
     }
 
+    /// Adds the records that have left the log, and that a group keeps for a retry or a redrive.
+    fn read_waiting(&self, log: &Log, retained: Range<u64>, page: &mut PageBuilder<'_>) {
+        for (examined, (offset, group)) in (1..).zip(self.find_waiting(retained)) {
+            if let Some(reader) = group
+                .partition(self.selection.partition)
+                .borrow_copy(offset)
+            {
+                self.push_borrowed(log, reader, offset, page);
+            }
+
+            if page.is_full() || examined == self.selection.span() {
+                page.end_at(offset + 1);
+                return;
+            }
+        }
+    }
+
+    /// Returns the selected offsets before the start of the log, each with a group that has a copy.
+    fn find_waiting(&self, retained: Range<u64>) -> BTreeMap<u64, Arc<GroupState>> {
+        let span = self.selection.span();
+        let in_log = (retained.end - retained.start).min(span as u64) as usize;
+
+        // Without a first offset, the page has room for the last ones that the log lacks.
+        let (first, limit) = match self.selection.from {
+            Some(from) => (from, span),
+            None if in_log < span => (0, usize::MAX),
+            None => return BTreeMap::new(),
+        };
+
+        let mut waiting = BTreeMap::new();
+        if first >= retained.start {
+            return waiting;
+        }
+
+        for group in self.topic.state.groups() {
+            let view = group.partition(self.selection.partition);
+            let offsets = view.copied_records(first..retained.start, limit);
+
+            waiting.extend(offsets.into_iter().map(|offset| (offset, group.clone())));
+        }
+
+        while self.selection.from.is_none() && waiting.len() + in_log > span {
+            waiting.pop_first();
+        }
+        waiting
+    }
+
     fn read_ring(&self, log: &Log, offset: u64, page: &mut PageBuilder<'_>) -> InRing {
         // A borrow keeps memory from being reused, so each reader borrows a single record, and only
         // until the formatter or the codec returns.
         let mut reader = Reader::new(log.ring().clone());
-        let record = match reader.fetch(offset, 1) {
-            Some(0) => Err(InRing::BeingPublished),
-            Some(_) => Ok((
-                reader.timestamp(offset),
-                self.copy_borrowed(&reader, offset),
-            )),
-            None => Err(InRing::Gone),
+        let reason = match reader.fetch(offset, 1) {
+            Some(0) => InRing::BeingPublished,
+            None => InRing::Gone,
+            Some(_) => {
+                self.push_borrowed(log, reader, offset, page);
+                return InRing::Read;
+            }
         };
+
+        log.end_borrow(&mut reader);
+        reason
+    }
+
+    /// Adds the record that `reader` borrows, and ends that borrow.
+    fn push_borrowed(
+        &self,
+        log: &Log,
+        mut reader: Reader,
+        offset: u64,
+        page: &mut PageBuilder<'_>,
+    ) {
+        let timestamp = reader.timestamp(offset);
+        let copy = self.copy_borrowed(&reader, offset);
 
         log.end_borrow(&mut reader);
         drop(reader);
 
-        match record {
-            Ok((timestamp, copy)) => {
-                page.push(offset, timestamp, || {
-                    let (key, copy) = copy?;
-                    let payload = copy.into_payload();
+        page.push(offset, timestamp, || {
+            let (key, copy) = copy?;
+            let payload = copy.into_payload();
 
-                    Some(Content { key, payload })
-                });
-                InRing::Read
-            }
-            Err(reason) => reason,
-        }
+            Some(Content { key, payload })
+        });
     }
 
     /// Returns the key and the value of a record, unless the selection leaves it out.

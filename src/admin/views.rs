@@ -246,7 +246,7 @@ pub struct PartitionDescription {
 pub struct RecordPage {
     /// The offsets of all records that the partition retains.
     pub retained: Range<u64>,
-    /// The records in offset order.
+    /// The records in offset order. Those before `retained` wait for a retry or are redriven.
     pub records: Vec<RecordView>,
     /// The offset at which the next page starts.
     pub next: u64,

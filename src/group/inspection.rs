@@ -1,8 +1,11 @@
 //! The queries of a group that only the admin API needs.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
 use super::state::{GroupState, PartitionView};
+use crate::delivery::source::Redriven;
+use crate::ring::Reader;
 use crate::stats::Retry;
 
 /// One attempt at a record.
@@ -55,6 +58,26 @@ impl PartitionView<'_> {
     pub(crate) fn first_due_redriven(self) -> Option<u64> {
         self.cursor()
             .inspect(|progress| progress.window.first_due_redriven())
+    }
+
+    /// Returns the first `limit` records among `offsets` of which the retry queue has copies.
+    pub(crate) fn copied_records(self, offsets: Range<u64>, limit: usize) -> Vec<u64> {
+        self.cursor()
+            .inspect(|progress| progress.window.copied_records(offsets, limit))
+    }
+
+    /// Returns a reader that borrows the retry queue's copy of a record, if there is one.
+    pub(crate) fn borrow_copy(self, offset: u64) -> Option<Reader> {
+        let copy = self.cursor().retry_copy(offset)?;
+        let records = match Redriven::of(&copy) {
+            Some(redriven) => redriven.records.clone(),
+            None => copy.payload.downcast().expect("a member has made the copy"),
+        };
+
+        let mut reader = Reader::new(self.log().ring().clone());
+        reader.set_substitutes(records.clone());
+        reader.fetch_substitute(offset, &records)?;
+        Some(reader)
     }
 
     pub(crate) fn is_keeping_partition_full(self) -> bool {

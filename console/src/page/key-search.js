@@ -90,7 +90,7 @@ export class KeySearch {
     }
 
     const title = this.#pages.length > 1 ? "Nothing more matches" : "Nothing matches";
-    return ui.emptyState(title, "A key must be exact, and only retained records are searched.");
+    return ui.emptyState(title, "A key must be exact. Only retained and waiting records count.");
   }
 
   #pager(page) {

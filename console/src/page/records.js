@@ -12,6 +12,9 @@ import { searchInput } from "./search-input.js";
 import { can, whyNot } from "./session.js";
 import * as ui from "./widgets.js";
 
+/** The value of `from` that asks for the oldest records, and not for a particular offset. */
+const EARLIEST = "earliest";
+
 export class RecordReader {
   #app;
   #topic;
@@ -54,7 +57,7 @@ export class RecordReader {
 
   async #loadPage(signal) {
     const { partition } = this;
-    const from = numberParameter("from");
+    const from = parameter("from") === EARLIEST ? 0 : numberParameter("from");
 
     const isLoaded =
       this.#isCurrent && this.#loaded.partition === partition && this.#loaded.from === from;
@@ -111,7 +114,7 @@ export class RecordReader {
         ? recordTable(page.records, now, offsets)
         : ui.emptyState("No records here", "They appear when they are published and retained.");
 
-    return [this.#removedNote(), records, this.#pager()];
+    return [this.#removedNote(), this.#waitingNote(), records, this.#pager()];
   }
 
   #show(from) {
@@ -132,7 +135,7 @@ export class RecordReader {
       { class: "buttons", onsubmit },
       h("input", { ...offset, placeholder: "Offset", "aria-label": "Offset" }),
       h("button", { type: "submit" }, "Go"),
-      ui.button("Earliest", () => this.#show(this.#loaded.page?.retained.start ?? 0)),
+      ui.button("Earliest", () => this.#show(EARLIEST)),
       ui.button("Latest", () => this.#show(undefined)),
     );
   }
@@ -142,7 +145,19 @@ export class RecordReader {
     const { from, page } = this.#loaded;
     const note = `Offset ${from} is no longer retained. The log starts at ${page.retained.start}.`;
 
-    return from < page.retained.start && h("p", { class: "card-note" }, note);
+    const isShown = page.records[0]?.position.offset === from;
+    const isRemoved = parameter("from") !== EARLIEST && from < page.retained.start && !isShown;
+
+    return isRemoved && h("p", { class: "card-note" }, note);
+  }
+
+  #waitingNote() {
+    const { records, retained } = this.#loaded.page;
+    const note =
+      `The records before offset ${retained.start} have left the log. ` +
+      "Those shown here wait for a retry or are redriven.";
+
+    return records[0]?.position.offset < retained.start && h("p", { class: "card-note" }, note);
   }
 
   #pager() {

@@ -65,6 +65,8 @@ struct Cursor {
     partition: u32,
     /// The offsets that it is known to have, and that have not been read.
     unread: Range<u64>,
+    /// Before this offset, the partition has only some records that wait for a retry.
+    log_start: u64,
 }
 
 struct Tail<'a> {
@@ -88,6 +90,7 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
         out,
     };
     let mut cursors = tail.select(args.partition)?;
+    tail.include_waiting(&mut cursors)?;
 
     if cursors.iter().all(|it| it.unread.is_empty()) && !out.is_json() {
         out.note("There are no retained records.");
@@ -142,13 +145,29 @@ impl Tail<'_> {
         let cursors: Vec<_> = (0..)
             .zip(partitions)
             .filter(|&(partition, _)| only.is_none_or(|only| only == partition))
-            .map(|(partition, unread)| Cursor { partition, unread })
+            .map(|(partition, unread)| Cursor {
+                partition,
+                log_start: unread.start,
+                unread,
+            })
             .collect();
 
         match only {
             Some(index) if cursors.is_empty() => Err(Error::PartitionNotFound(index).into()),
             _ => Ok(cursors),
         }
+    }
+
+    /// Extends the cursors back to the first record that has left the log and waits for a retry.
+    fn include_waiting(&self, cursors: &mut [Cursor]) -> Result<()> {
+        for cursor in cursors.iter_mut().filter(|it| it.log_start > 0) {
+            let page = self.read_page(cursor.partition, 0, 1)?;
+
+            if let Some(first) = page.records.first() {
+                cursor.unread.start = cursor.log_start.min(first.position.offset);
+            }
+        }
+        Ok(())
     }
 
     /// Extends the cursors to the records that have been published since they were made.
@@ -198,7 +217,44 @@ impl Tail<'_> {
 
     /// Returns the last `limit` unread records, and leaves the cursor after them.
     fn read_last(&self, cursor: &mut Cursor, limit: u64) -> Result<VecDeque<RecordView>> {
-        let Range { start, end } = cursor.unread;
+        let before_log = cursor.unread.start..cursor.log_start;
+        let mut in_log = self.read_last_in_log(cursor, limit)?;
+
+        let wanted = limit.saturating_sub(in_log.len() as u64);
+        let mut last = self.read_last_waiting(cursor.partition, before_log, wanted)?;
+        last.append(&mut in_log);
+        Ok(last)
+    }
+
+    /// Returns the last `limit` records among `offsets`, which have left the log.
+    fn read_last_waiting(
+        &self,
+        partition: u32,
+        mut offsets: Range<u64>,
+        limit: u64,
+    ) -> Result<VecDeque<RecordView>> {
+        let mut last = VecDeque::new();
+
+        while limit > 0 && !offsets.is_empty() {
+            let page = self.read_page(partition, offsets.start, PAYLOAD_PAGE)?;
+
+            let records = page.records.into_iter();
+            last.extend(records.filter(|record| offsets.contains(&record.position.offset)));
+            last.drain(..(last.len() as u64).saturating_sub(limit) as usize);
+
+            // A topic that has been replaced can end before these offsets.
+            if page.next <= offsets.start {
+                break;
+            }
+            offsets.start = page.next;
+        }
+        Ok(last)
+    }
+
+    /// Returns the last `limit` records that the log retains, and leaves the cursor after them.
+    fn read_last_in_log(&self, cursor: &mut Cursor, limit: u64) -> Result<VecDeque<RecordView>> {
+        let start = cursor.log_start;
+        let end = cursor.unread.end;
 
         if self.key.is_none() {
             let mut last = VecDeque::new();
@@ -216,8 +272,8 @@ impl Tail<'_> {
         while step_end > start && (last.len() as u64) < limit {
             let step_start = start.max(step_end.saturating_sub(Admin::MAX_SEARCHED as u64));
             let mut step = Cursor {
-                partition: cursor.partition,
                 unread: step_start..step_end,
+                ..*cursor
             };
 
             let wanted = limit - last.len() as u64;
@@ -261,7 +317,9 @@ impl Tail<'_> {
         limit: u64,
         mut accept: impl FnMut(RecordView),
     ) -> Result<u64> {
-        let Cursor { partition, unread } = cursor;
+        let Cursor {
+            partition, unread, ..
+        } = cursor;
         let mut left = limit;
 
         while left > 0 && !unread.is_empty() && !self.out.is_closed() {
