@@ -90,7 +90,7 @@ impl Symptoms<'_> {
         if diagnosis.status == PartitionStatus::StorageFailed {
             return self.assess_storage_failure();
         }
-        if stats.unacked == 0 && self.pending.is_empty() {
+        if stats.unacked == 0 && stats.waiting == 0 && self.pending.is_empty() {
             return Assessment::new(Health::Idle, "Every record is settled.");
         }
         if diagnosis.status == PartitionStatus::NotOwned {
@@ -275,7 +275,7 @@ pub(super) fn describe_waiting(waiting: u64, delayed_keys: u64) -> String {
     let records = count(waiting, "record");
     let verb = if waiting == 1 { "waits" } else { "wait" };
 
-    // The keys include those of redriven records, which are not among the waiting ones.
+    // The keys include those of redriven records, which are not waiting unless one has failed.
     if delayed_keys == 0 || delayed_keys > waiting {
         return format!("{records} {verb} for a retry");
     }

@@ -153,6 +153,11 @@ impl<'a> Survey<'a> {
         self.server
             .complete_stats(&mut stats, group.settings.window.order);
 
+        // The stats treat a redriven record as settled, but an operator must see that it fails.
+        for (progress, view) in stats.partitions.iter_mut().zip(group.views()) {
+            progress.waiting += view.retrying_redrives();
+        }
+
         let facts = self.gather_facts(group, &stats);
 
         let mut partitions = Vec::new();

@@ -174,7 +174,7 @@ pub struct GroupSummary {
     pub unacked: u64,
     /// The records that members have received and not settled.
     pub in_flight: u64,
-    /// The records in the retry queue.
+    /// The records in the retry queue, including the redriven ones that wait for a retry.
     pub waiting: u64,
     /// In key order, the number of keys that those records have.
     pub delayed_keys: u64,
@@ -235,8 +235,9 @@ pub struct PartitionDescription {
     pub unacked: u64,
     /// The records that members have received and not settled.
     pub in_flight: u64,
-    /// The records in the retry queue. If another process owns the partition, this counts only those
-    /// that have failed themselves, because the server does not know the keys.
+    /// The records in the retry queue, including the redriven ones that wait for a retry. If another
+    /// process owns the partition, this counts only unsettled records that have failed themselves,
+    /// because the server does not know the keys.
     pub waiting: u64,
 }
 

@@ -54,6 +54,12 @@ impl PartitionView<'_> {
             .inspect(|progress| progress.window.unsettled_redrives())
     }
 
+    /// Returns the number of those that wait for a retry, or behind a record that does.
+    pub(crate) fn retrying_redrives(self) -> u64 {
+        self.cursor()
+            .inspect(|progress| progress.window.retrying_redrives())
+    }
+
     /// Returns the lowest redriven record of the partition that a member could receive now.
     pub(crate) fn first_due_redriven(self) -> Option<u64> {
         self.cursor()

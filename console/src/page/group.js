@@ -116,7 +116,7 @@ export class GroupView {
         ["Acked", format.number(summary.counters.acked)],
         ["Lag", format.number(summary.lag)],
       ]),
-      summary.waiting > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
+      summary.waiting > 0 && summary.lag > 0 && h("p", { class: "muted" }, LAG_EXPLANATION),
       this.#charts.render(this.#page.group),
       this.#details(),
     ];

@@ -407,7 +407,8 @@ impl Retries {
     /// Implements [`Window::has_only_postponements`](super::Window::has_only_postponements).
     #[cfg(feature = "admin")]
     pub(super) fn has_only_postponements(&self) -> bool {
-        let queued = self.entries.values().map(|it| (it.deferral, it.attempts));
+        let entries = self.entries.values().chain(self.redriven.entries.values());
+        let queued = entries.map(|it| (it.deferral, it.attempts));
         let inherited = self
             .inherited
             .values()

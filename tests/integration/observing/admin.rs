@@ -224,7 +224,7 @@ fn pause_and_replay_restart_the_time_without_progress() -> TestResult {
 }
 
 #[test]
-fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult {
+fn reason_counts_the_redriven_records_that_have_failed_with_their_keys() -> TestResult {
     let (simulator, admin, topic) = setup(config(8));
     let group = topic.group(
         "g",
@@ -249,8 +249,9 @@ fn reason_does_not_count_more_keys_than_records_during_a_redrive() -> TestResult
     assert_eq!(group.redrive(ids)?.accepted, 2);
     simulator.run_until_idle();
 
+    let reason = "3 records of 3 keys wait for a retry.";
     assert_eq!(summary(&admin, "g").delayed_keys, 3);
-    assert_health(&admin, "g", Health::Retrying, "1 record waits for a retry.");
+    assert_health(&admin, "g", Health::Retrying, reason);
     Ok(())
 }
 

@@ -9,3 +9,4 @@ mod seek_plans;
 mod serialization;
 mod test_handlers;
 mod unacked;
+mod waiting_records;
