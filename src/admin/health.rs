@@ -263,11 +263,13 @@ pub(super) fn report_dead_letters(group: &mut GroupSummary) {
     }
 
     let dead_letters = count(group.dead_letters, "dead letter");
+    let remedy = match group.redrive_refusal {
+        None => "to redrive or delete",
+        Some(_) => "that cannot be redriven, because another group runs after it",
+    };
+
     group.health = Health::DeadLetters;
-    group.reason = format!(
-        "It has {dead_letters} to redrive or delete. {}",
-        group.reason
-    );
+    group.reason = format!("It has {dead_letters} {remedy}. {}", group.reason);
 }
 
 /// Returns a clause such as "3 records of 1 key wait for a retry".

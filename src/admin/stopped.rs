@@ -406,6 +406,7 @@ fn describe_group(
         waiting: total(&partitions, |partition| partition.waiting),
         delayed_keys,
         dead_letters: info.dead_letters.expect("a directory counts them"),
+        redrive_refusal: None,
         counters: Counters::default(),
         members: 0,
         paused,

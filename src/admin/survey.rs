@@ -209,8 +209,10 @@ impl<'a> Survey<'a> {
         self.health.insert(address(group), health.collect());
 
         let outputs = self.outputs.get(&address(group));
+        let stage = topic.stage_after(group);
         let summary = GroupSummary {
             unchanged_for,
+            redrive_refusal: stage.map(|stage| group.explain_no_redrive(&stage)),
             after: facts.upstream,
             outputs: outputs
                 .into_iter()
@@ -450,6 +452,7 @@ fn summarize(stats: &GroupStats, partitions: &[PartitionDescription]) -> GroupSu
         waiting,
         delayed_keys,
         dead_letters: stats.dead_letters,
+        redrive_refusal: None,
         counters: stats.counters,
         members: stats.members.len() as u64,
         paused: stats.paused,

@@ -180,6 +180,9 @@ pub struct GroupSummary {
     pub delayed_keys: u64,
     /// The number of its dead letters.
     pub dead_letters: u64,
+    /// Present if it cannot redrive, because another group runs after it. It is the library's
+    /// explanation, which says what to do instead.
+    pub redrive_refusal: Option<String>,
     /// What the group has done with its records, in this process.
     pub counters: Counters,
     /// The number of its members in this process.

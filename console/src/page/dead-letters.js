@@ -100,16 +100,25 @@ export class DeadLettersTab {
       );
     }
 
+    const refusal = summary.redrive_refusal;
+    const canRedrive = !refusal;
+
     return [
-      this.#filterBar(),
+      refusal &&
+        h("p", { class: "card-note" }, ui.prose(`They cannot be redriven, because ${refusal}.`)),
+      this.#filterBar(canRedrive),
       this.#rangePager(summary.dead_letters),
       matches.ids.length === 0
         ? ui.emptyState("Nothing matches", "A part of an error is enough, but a key must be exact.")
-        : [this.#errors(time), this.#table(time), ui.skipPager(skip, matches.ids.length)],
+        : [
+            this.#errors(time, canRedrive),
+            this.#table(time, canRedrive),
+            ui.skipPager(skip, matches.ids.length),
+          ],
     ];
   }
 
-  #filterBar() {
+  #filterBar(canRedrive) {
     const { filter, after, matches } = this.#loaded;
     const count = format.number(matches.ids.length);
 
@@ -134,10 +143,11 @@ export class DeadLettersTab {
       h(
         "div",
         { class: "buttons" },
-        ui.changeButton(`Redrive ${subject}…`, propose(confirmRedrive), {
-          disabled,
-          style: "primary",
-        }),
+        canRedrive &&
+          ui.changeButton(`Redrive ${subject}…`, propose(confirmRedrive), {
+            disabled,
+            style: "primary",
+          }),
         ui.changeButton(`Delete ${subject}…`, propose(confirmDelete), { disabled }),
       ),
       filter.pattern && h("p", {}, "Only the errors like ", ui.key(filter.pattern)),
@@ -168,7 +178,7 @@ export class DeadLettersTab {
     );
   }
 
-  #errors(now) {
+  #errors(now, canRedrive) {
     const { filter, matches } = this.#loaded;
 
     const item = ({ pattern, count, first_failed_at: first, last_failed_at: last }) => {
@@ -189,7 +199,7 @@ export class DeadLettersTab {
         h(
           "div",
           { class: "buttons" },
-          button("Redrive", confirmRedrive),
+          canRedrive && button("Redrive", confirmRedrive),
           button("Delete", confirmDelete),
         ),
       );
@@ -204,7 +214,7 @@ export class DeadLettersTab {
     ];
   }
 
-  #table(now) {
+  #table(now, canRedrive) {
     const { page } = this.#loaded.matches;
 
     const checkbox = ({ id }) => this.#checkbox(`Select dead letter ${id}`, [id]);
@@ -224,12 +234,12 @@ export class DeadLettersTab {
     ];
 
     return [
-      this.#selectionBar(page.map(({ id }) => id)),
+      this.#selectionBar(page.map(({ id }) => id), canRedrive),
       ui.table("Dead letters", columns, page, ({ id }) => id),
     ];
   }
 
-  #selectionBar(ids) {
+  #selectionBar(ids, canRedrive) {
     const { size } = this.#selected;
     const disabled = size === 0 && "Select dead letters first.";
     const propose = (confirm) => () => this.#propose(confirm, [...this.#selected]);
@@ -242,7 +252,7 @@ export class DeadLettersTab {
       h(
         "div",
         { class: "buttons" },
-        ui.changeButton("Redrive selected…", propose(confirmRedrive), { disabled }),
+        canRedrive && ui.changeButton("Redrive selected…", propose(confirmRedrive), { disabled }),
         ui.changeButton("Delete selected…", propose(confirmDelete), { disabled }),
       ),
     );

@@ -72,7 +72,7 @@ export class RetriesTab {
     return this.#list.load(signal);
   }
 
-  render({ time }) {
+  render({ time, summary }) {
     const columns = [
       { label: "Record", cell: (retry) => ui.recordLink(this.#names.topic, retry.position) },
       { label: "Key", cell: (retry) => ui.key(retry.key) },
@@ -81,7 +81,7 @@ export class RetriesTab {
       { label: "Next retry", cell: (retry) => nextRetry(retry, time) },
       ui.actionColumn((retry) => [
         retryButton(this.#app, this.#names, retry),
-        deadLetterButton(this.#app, this.#names, retry),
+        deadLetterButton(this.#app, this.#names, retry, summary.redrive_refusal),
       ]),
     ];
     const empty = ui.emptyState("No retries", "No record of this group waits for another attempt.");
@@ -143,7 +143,11 @@ function retryButton(app, names, retry) {
   });
 }
 
-function deadLetterButton(app, names, retry) {
+function deadLetterButton(app, names, retry, redriveRefusal) {
+  const outlook = redriveRefusal
+    ? ui.prose(`The dead letter cannot be redriven, because ${redriveRefusal}.`)
+    : "You can redrive it later.";
+
   const confirm = () =>
     confirmChange(app, {
       title: "Dead-letter now?",
@@ -154,7 +158,8 @@ function deadLetterButton(app, names, retry) {
           "p",
           {},
           ["The group makes no more attempts at ", describeRecord(retry), ". "],
-          "The records that wait for it continue, and you can redrive it later.",
+          "The records that wait for it continue. ",
+          outlook,
         ),
       route: "dead-letter-now",
       body: () => ({ ...names, position: retry.position }),

@@ -102,6 +102,16 @@ impl GroupState {
             .any(|partition| partition.cursor().inspect(accepts))
     }
 
+    /// Says why the group cannot redrive while `stage` runs after it, and what to do instead.
+    pub(crate) fn explain_no_redrive(&self, stage: &str) -> String {
+        format!(
+            "group `{stage}` runs after `{}`, and would never receive the records. You can publish \
+             their payloads again and then delete the dead letters, but every group of the topic \
+             receives the new records, even one that has processed the old ones",
+            self.name
+        )
+    }
+
     /// Takes step 2. Fails if the group delivers no new records any more.
     pub(crate) fn start_redrive(
         &self,

@@ -226,8 +226,13 @@ pub(crate) fn list(args: &ListArgs, target: &Target, out: &Output) -> Result<Sta
     let filter = args.filter.build(target)?;
 
     if args.by_error {
-        let matches = Matches::find(&filter, &name.look_up(target)?, target, out)?;
+        let group = name.look_up(target)?;
+        let matches = Matches::find(&filter, &group, target, out)?;
         print_errors(args, &filter, &matches, out);
+
+        if !out.is_json() && !matches.errors.is_empty() {
+            note_remedy(&group, out);
+        }
         return Ok(Status::Success);
     }
 
@@ -275,6 +280,16 @@ fn note_none(args: &ListArgs, filter: &DeadLetterFilter, out: &Output) {
     ));
 }
 
+fn note_remedy(group: &GroupDescription, out: &Output) {
+    match &group.summary.redrive_refusal {
+        Some(reason) => out.note(&format!("They cannot be redriven, because {reason}.")),
+        None => out.note(
+            "To redrive a row, pass its pattern in quotes to `redrive --pattern`, \
+             with the same filters.",
+        ),
+    }
+}
+
 fn print_errors(args: &ListArgs, filter: &DeadLetterFilter, matches: &Matches, out: &Output) {
     let columns = [
         Number("COUNT"),
@@ -298,10 +313,6 @@ fn print_errors(args: &ListArgs, filter: &DeadLetterFilter, matches: &Matches, o
             note_none(args, filter, out);
         } else {
             out.table(columns, errors.iter().map(row));
-            out.note(
-                "To redrive a row, pass its pattern in quotes to `redrive --pattern`, \
-                 with the same filters.",
-            );
         }
     });
 
@@ -390,6 +401,11 @@ fn mention_progress(failure: CommandError, verb: &str, number: usize) -> Command
 pub(crate) fn redrive(args: &RedriveArgs, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.selection.name;
     let group = name.look_up(target)?;
+    if let Some(reason) = &group.summary.redrive_refusal {
+        let message = format!("the dead letters cannot be redriven, because {reason}");
+        return Err(CommandError::usage(message));
+    }
+
     let matches = args.selection.resolve(&group, target, out)?;
     let ids = &matches.ids;
 

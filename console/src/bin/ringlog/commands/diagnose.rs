@@ -380,6 +380,12 @@ fn describe_group(watched: &Watched, group: &GroupSummary) -> Option<Finding> {
     if group.dead_letters > 0 && kind != Kind::DeadLetters {
         finding.details.push(format!("It has {dead_letters}."));
     }
+    if group.dead_letters > 0
+        && let Some(reason) = &group.redrive_refusal
+    {
+        let advice = format!("They cannot be redriven, because {reason}.");
+        finding.details.push(advice);
+    }
 
     finding.topic = Some(name.topic);
     finding.group = Some(name.group);
@@ -412,7 +418,10 @@ fn quote_errors(group: &GroupSummary, finding: &mut Finding, target: &Target) ->
         finding
             .details
             .extend(describe_dead_letters(group, target)?);
-        finding.repairs.push(name.suggest(target, "redrive --all"));
+
+        if group.redrive_refusal.is_none() {
+            finding.repairs.push(name.suggest(target, "redrive --all"));
+        }
     }
     Ok(())
 }
