@@ -20,7 +20,8 @@ export class KeySearch {
   #failure = null;
 
   /** The pages so far. Each has its `records`, and the position at which the search continues. */
-  #pages = [{ records: [], next: { partition: 0, offset: 0 } }];
+  #pages = [firstPage()];
+  #startedAt = new Date();
 
   /** `summary` is that of the topic. */
   constructor(app, summary, key) {
@@ -72,8 +73,15 @@ export class KeySearch {
 
   render(now) {
     const page = this.#pages.at(-1);
+    const readTime = ui.readTime(this.#startedAt, () => this.#restart());
 
-    return [this.#matches(page, now), this.#pager(page)];
+    return [readTime, this.#matches(page, now), this.#pager(page)];
+  }
+
+  #restart() {
+    this.#pages = [firstPage()];
+    this.#startedAt = new Date();
+    this.#app.refresh();
   }
 
   #matches(page, now) {
@@ -113,4 +121,8 @@ export class KeySearch {
       hasNext && turnTo([...this.#pages, { records: [], next: page.next }]),
     );
   }
+}
+
+function firstPage() {
+  return { records: [], next: { partition: 0, offset: 0 } };
 }

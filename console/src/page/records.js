@@ -19,7 +19,10 @@ export class RecordReader {
   #app;
   #topic;
 
-  /** The `partition` and the offset `from` of the last request, with its `page` or `failure`. */
+  /**
+   * The `partition` and the offset `from` of the last request, with either its `failure` or its
+   * `page` and the time `readAt`.
+   */
   #loaded = null;
   #isCurrent = false;
 
@@ -68,7 +71,7 @@ export class RecordReader {
     try {
       const request = { topic: this.#topic, partition, from, limit: ui.PAGE_SIZE };
       const page = await get("records", request, signal);
-      this.#loaded = { partition, from, page };
+      this.#loaded = { partition, from, page, readAt: new Date() };
       this.#isCurrent = page.records.length > 0;
     } catch (failure) {
       if (!isRefusal(failure)) {
@@ -102,7 +105,7 @@ export class RecordReader {
   }
 
   #page(now) {
-    const { page, failure } = this.#loaded;
+    const { page, failure, readAt } = this.#loaded;
     if (failure) {
       const reason = ui.prose(format.sentence(failure.message));
       return ui.emptyState("The records cannot be read", reason);
@@ -114,12 +117,19 @@ export class RecordReader {
         ? recordTable(page.records, now, offsets)
         : ui.emptyState("No records here", "They appear when they are published and retained.");
 
-    return [this.#removedNote(), this.#waitingNote(), records, this.#pager()];
+    // An empty page is read again at each poll.
+    const readTime = page.records.length > 0 && ui.readTime(readAt, () => this.#reload());
+
+    return [this.#removedNote(), this.#waitingNote(), readTime, records, this.#pager()];
   }
 
   #show(from) {
-    this.#isCurrent = false;
     setParameters({ from });
+    this.#reload();
+  }
+
+  #reload() {
+    this.#isCurrent = false;
     this.#app.refresh();
   }
 

@@ -248,3 +248,15 @@ export function mentionDeadLetters({ health, dead_letters: count }) {
 
   return isOmitted && ` It has ${format.count(count, "dead letter")}.`;
 }
+
+/** Marks data that is not updated with the `Date` at which it was read. */
+export function readTime(date, onRefresh) {
+  const text = `Read at ${date.toLocaleTimeString()}. This list is not updated live.`;
+
+  return h(
+    "div",
+    { class: "toolbar read-time" },
+    h("span", { class: "muted" }, text),
+    button("Refresh", onRefresh),
+  );
+}
