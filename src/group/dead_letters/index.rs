@@ -60,6 +60,10 @@ impl DeadLetterIndex {
         }
     }
 
+    pub(crate) fn position_of(&self, id: u64) -> Option<Position> {
+        self.records.get(&id).map(|record| record.position)
+    }
+
     /// Returns the ids of a record's dead letters, oldest first.
     pub(crate) fn ids_of(&self, record: FailedRecord) -> Vec<u64> {
         let at_position = self.by_position.range(record.key(0)..=record.key(u64::MAX));

@@ -122,7 +122,9 @@ fn redrive_is_refused_while_another_group_runs_after_the_group() -> TestResult {
         assert_eq!(
             error.to_string(),
             "invalid redrive: group `shipping` runs after `g`, and would never receive the \
-             records. Publish their payloads again instead, and then delete the dead letters"
+             records. You can publish their payloads again and then delete the dead letters, but \
+             every group of the topic receives the new records, even one that has processed the \
+             old ones"
         );
         assert!(billing.is_empty());
         assert_eq!(dead_letter_ids(&billing.group), ids);
@@ -325,6 +327,24 @@ fn redriven_record_takes_turns_with_the_records_of_its_key() -> TestResult {
         assert!(p.is_empty());
         receipt.ack()?;
     }
+    Ok(())
+}
+
+#[test]
+fn redrive_delivers_the_records_of_a_key_in_offset_order_whatever_their_ids() -> TestResult {
+    let mut p = Pull::new(retrying().order(DeliveryOrder::Key))?;
+    p.reject(4);
+    p.reject(14);
+
+    // A replay gives the first record a second dead letter, which is the newest.
+    p.group.seek(0, StartAt::Earliest)?;
+    p.receive(4).nack(Failure::reject("no"))?;
+    p.receive(14).ack()?;
+    p.group
+        .delete_dead_letters([dead_letter_ids(&p.group)[0]])?;
+
+    p.redrive_all();
+    assert_eq!(consume(&mut p.consumer), [4, 14]);
     Ok(())
 }
 

@@ -18,6 +18,7 @@ pub(super) struct Selected {
     id: DeadLetterId,
     /// Its number in the model.
     number: u64,
+    position: Position,
     has_payload: bool,
 }
 
@@ -36,6 +37,7 @@ impl Harness {
             all.push(Selected {
                 id: actual.id().expect("the dead letter is stored"),
                 number: expected.number,
+                position: actual.position(),
                 has_payload: actual.payload().is_some(),
             });
         }
@@ -84,7 +86,11 @@ impl Harness {
             let mut refused = Vec::new();
             let mut accepted = Vec::new();
 
-            for selected in &selected {
+            // The records are redriven in the order of the log, and reported in that of the call.
+            let mut in_log_order = Vec::from_iter(selected.iter().enumerate());
+            in_log_order.sort_by_key(|(_, selected)| selected.position);
+
+            for (index, selected) in in_log_order {
                 if accepted.contains(&selected.number) {
                     self.model.groups[group]
                         .events
@@ -98,8 +104,11 @@ impl Harness {
                 if result.is_ok() {
                     accepted.extend(self.model.dead_letters_of_record(group, selected.number));
                 }
-                refused.extend(result.err().map(|refusal| (selected.id, refusal)));
+                refused.extend(result.err().map(|refusal| (index, (selected.id, refusal))));
             }
+
+            refused.sort_by_key(|&(index, _)| index);
+            let refused = Vec::from_iter(refused.into_iter().map(|(_, refused)| refused));
             (selected.len() - refused.len(), refused)
         });
         if expected == Err(Refusal::Closed) && !selected.is_empty() {
