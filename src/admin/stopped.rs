@@ -121,7 +121,7 @@ impl Target for Stopped {
                 for group in &info.groups {
                     groups.push(describe_group(topic, &info, group)?.summary);
                 }
-                topics.push(describe_topic(info).summary);
+                topics.push(describe_topic(topic, info).summary);
             }
 
             let is_rolled_back = self.was_rolled_back || directory.is_rolled_back();
@@ -151,7 +151,7 @@ impl Target for Stopped {
     }
 
     fn topic(&self, topic: &str) -> Result<TopicDescription, Error> {
-        self.read_topic(topic, |topic| topic.describe().map(describe_topic))
+        self.read_topic(topic, |topic| Ok(describe_topic(topic, topic.describe()?)))
     }
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {
@@ -338,7 +338,7 @@ fn needs_broker(call: &'static str) -> Error {
     Error::invalid(call, "it needs a running broker")
 }
 
-fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
+fn describe_topic(stopped: StoppedTopic<'_>, topic: StoredTopicInfo) -> TopicDescription {
     let partitions = topic.partitions;
 
     let summary = TopicSummary {
@@ -356,6 +356,7 @@ fn describe_topic(topic: StoredTopicInfo) -> TopicDescription {
         partitions,
         has_keys: false,
         replay_refusal: None,
+        retains_only_unacked: stopped.retains_only_unacked(),
     }
 }
 
@@ -420,6 +421,7 @@ fn describe_group(
         summary,
         order: info.order.expect("a directory stores it"),
         stores_pause: true,
+        has_filter: false,
         members: Vec::new(),
         partitions,
     })

@@ -20,6 +20,7 @@ use crate::broker::topic::state::Entry;
 use crate::error::Error;
 use crate::error::refusal::Backpressure;
 use crate::group::GroupState;
+use crate::log::FinishedRecords;
 use crate::stats::{Diagnosis, GroupStats, Limit, PartitionStatus};
 use crate::time::Timestamp;
 
@@ -123,6 +124,7 @@ impl<'a> Survey<'a> {
             partitions,
             has_keys: entry.presenter.has_keys(),
             replay_refusal: topic.topic.replay_refusal(),
+            retains_only_unacked: retains_only_unacked(topic, backend),
         })
     }
 
@@ -228,6 +230,7 @@ impl<'a> Survey<'a> {
             summary,
             order: group.settings.window.order,
             stores_pause: group.settings.is_stored(),
+            has_filter: group.settings.window.has_filter,
             members: stats.members,
             partitions,
         })
@@ -396,6 +399,13 @@ impl<'a> Survey<'a> {
 
         let full = topics.into_iter().find(|topic| self.is_full(topic))?;
         Some(full.topic.name.clone())
+    }
+}
+
+fn retains_only_unacked(topic: &TopicState, backend: BackendKind) -> bool {
+    match backend {
+        BackendKind::Memory => topic.topic.logs[0].config().finished == FinishedRecords::Removed,
+        _ => topic.backend.keeps_only_backlog(),
     }
 }
 

@@ -82,6 +82,10 @@ pub struct TopicDescription {
     /// Present if the topic [drops its finished records](crate::TopicConfig::retention) and refuses
     /// to replay. It is the library's explanation, which says how to change that.
     pub replay_refusal: Option<String>,
+    /// Whether its [retention](crate::config::RetentionPolicy::Unacked) is `Unacked`. It then drops
+    /// its finished records too, but does not refuse a seek into the past.
+    #[serde(default)]
+    pub retains_only_unacked: bool,
 }
 
 /// How a group is doing. The states that need attention sort first.
@@ -210,6 +214,10 @@ pub struct GroupDescription {
     pub order: DeliveryOrder,
     /// Whether an operator's [pause](crate::admin::Admin::pause) of it survives a restart.
     pub stores_pause: bool,
+    /// Whether it is known to have a [filter](crate::GroupConfig::filter). A directory does not
+    /// store that.
+    #[serde(default)]
+    pub has_filter: bool,
     /// Its members in this process, in the order they joined.
     pub members: Vec<MemberStats>,
     /// Its partitions in index order.

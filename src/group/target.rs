@@ -48,7 +48,11 @@ pub(super) fn prepare_target(
 
     match target {
         StartAt::Time(_) if !log.config().timestamps => {
-            let reason = "`StartAt::Time` needs a topic with timestamps";
+            let reason = format!(
+                "topic `{}` has no timestamps, so a group cannot go to a time. Choose an offset, \
+                 or create the topic with `TopicConfig::timestamps`",
+                topic.name
+            );
             Err(Error::invalid("start", reason))
         }
         // This search reads from disk and can fail, so it cannot run while the log is retained.

@@ -18,6 +18,8 @@ const PAUSE_FACTOR = 35;
 
 const MAX_ERRORS_IN_DIALOG = 3;
 
+const NO_MESSAGE = "(no message)";
+
 const GROUPING_RULE =
   "Errors are grouped if they differ only in the key and in words with a digit, shown as *. " +
   "Status codes stay apart.";
@@ -150,7 +152,8 @@ export class DeadLettersTab {
           }),
         ui.changeButton(`Delete ${subject}…`, propose(confirmDelete), { disabled }),
       ),
-      filter.pattern && h("p", {}, "Only the errors like ", ui.key(filter.pattern)),
+      filter.pattern !== undefined &&
+        h("p", {}, "Only the errors like ", ui.key(filter.pattern || NO_MESSAGE)),
     );
   }
 
@@ -194,7 +197,7 @@ export class DeadLettersTab {
         "li",
         { key: JSON.stringify([pattern, String(first)]) },
         h("strong", {}, format.number(count)),
-        h("a", { class: "failure", href }, h("bdi", {}, pattern || "(no message)")),
+        h("a", { class: "failure", href }, h("bdi", {}, pattern || NO_MESSAGE)),
         h("small", {}, "First ", ui.time(first, now), ", last ", ui.time(last, now)),
         h(
           "div",
@@ -336,7 +339,7 @@ function describeMatches({ key }, { ids, errors }) {
     h(
       "dl",
       { class: "effect counts" },
-      shown.map(({ count, pattern }) => line(count, ui.name(pattern))),
+      shown.map(({ count, pattern }) => line(count, ui.name(pattern || NO_MESSAGE))),
       others > 0 && line(others, "with other errors"),
     ),
   ];

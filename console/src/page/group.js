@@ -123,7 +123,7 @@ export class GroupView {
   }
 
   #heading() {
-    const { summary, order } = this.#page.group;
+    const { summary, order, has_filter: hasFilter } = this.#page.group;
     const { topic, group } = this.#names;
 
     const sibling = (other) => h("a", { href: groupUrl(topic, other) }, ui.name(other));
@@ -151,7 +151,7 @@ export class GroupView {
         ui.changeButton(summary.paused ? "Resume…" : "Pause…", () =>
           this.#setPaused(!summary.paused),
         ),
-        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names)),
+        ui.changeButton("Seek…", () => confirmSeek(this.#app, this.#names, hasFilter)),
       ),
     );
   }

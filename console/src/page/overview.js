@@ -127,7 +127,7 @@ export class OverviewView {
     return h(
       "section",
       { class: "card", tabindex: -1 },
-      ui.tabs("Lists", tabs, tab.id, (id) => overviewUrl({ search, tab: id })),
+      ui.tabs("Lists", tabs, tab.id, (id) => overviewUrl({ search: search || undefined, tab: id })),
       content,
       ui.skipPager(skip, tab.count),
     );

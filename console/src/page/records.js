@@ -15,6 +15,9 @@ import * as ui from "./widgets.js";
 /** The value of `from` that asks for the oldest records, and not for a particular offset. */
 const EARLIEST = "earliest";
 
+/** The largest number that a route can have. */
+const MAX_OFFSET = 10 ** 15 - 1;
+
 export class RecordReader {
   #app;
   #topic;
@@ -82,8 +85,8 @@ export class RecordReader {
     }
   }
 
-  /** `replayRefusal` is the library's explanation if the topic drops its finished records. */
-  render(now, { hasKeys, replayRefusal }) {
+  /** `retentionNote` is the explanation if the topic drops its finished records. */
+  render(now, { hasKeys, retentionNote }) {
     if (!can("read_data")) {
       return ui.card("Records", null, ui.emptyState("Records are hidden", whyNot("read_data")));
     }
@@ -93,8 +96,7 @@ export class RecordReader {
 
     // The input has the same place in both cards, so it keeps the focus while a key is typed.
     const keyInput = hasKeys && h("div", { class: "toolbar" }, searchInput("key", "Key is"));
-    const note =
-      replayRefusal && h("p", { class: "card-note" }, ui.prose(format.sentence(replayRefusal)));
+    const note = retentionNote && h("p", { class: "card-note" }, ui.prose(retentionNote));
 
     if (this.#search) {
       return ui.card("Records of one key", null, keyInput, note, this.#search.render(now));
@@ -138,7 +140,7 @@ export class RecordReader {
       event.preventDefault();
       this.#show(event.target.elements.offset.valueAsNumber);
     };
-    const offset = { name: "offset", type: "number", min: 0, required: true };
+    const offset = { name: "offset", type: "number", min: 0, max: MAX_OFFSET, required: true };
 
     return h(
       "form",

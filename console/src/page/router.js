@@ -21,7 +21,8 @@ export function numberParameter(name) {
 }
 
 function url(view, parameters) {
-  const present = Object.entries(parameters).filter(([, value]) => (value ?? "") !== "");
+  // An empty text is a value, such as the pattern of the errors that have no message.
+  const present = Object.entries(parameters).filter(([, value]) => value !== undefined);
 
   return present.length > 0 ? `#/${view}?${new URLSearchParams(present)}` : `#/${view}`;
 }

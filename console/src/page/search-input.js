@@ -34,7 +34,7 @@ function applySoon(input) {
 
     // Another view may have replaced this one in the meantime.
     if (input.isConnected) {
-      setParameters({ [input.name]: input.value, skip: undefined });
+      setParameters({ [input.name]: input.value || undefined, skip: undefined });
     }
   };
 

@@ -11,6 +11,12 @@ const MAX_PARTITIONS = 1000;
 const MAX_LISTED_PARTITIONS = 8;
 const TIMEOUT_MS = 15_000;
 
+/** The API has offsets, and times in nanoseconds, up to this value. */
+const MAX_NUMBER = 2n ** 64n - 1n;
+
+const FILTER_NOTE =
+  "These counts include the records that the filter excludes, which the group does not receive.";
+
 const TARGETS = [
   ["earliest", "The earliest retained record"],
   ["latest", "The end of the log"],
@@ -18,7 +24,7 @@ const TARGETS = [
   ["time", "A time"],
 ];
 
-export async function confirmSeek(app, names) {
+export async function confirmSeek(app, names, hasFilter) {
   const route = location.hash;
 
   let topic;
@@ -33,7 +39,7 @@ export async function confirmSeek(app, names) {
     return;
   }
 
-  const form = new SeekForm(names, topic, () => redraw());
+  const form = new SeekForm(names, topic, hasFilter, () => redraw());
   const redraw = confirmChange(app, {
     title: ["Seek ", ui.name(names.group), "?"],
     action: "Seek",
@@ -45,7 +51,7 @@ export async function confirmSeek(app, names) {
     body: () => ({ ...names, plan: form.plan }),
     report: (done) => ({
       text: [
-        `${describePositions(done)} The seek ${describeCounts(done)}.`,
+        `${describePositions(done)} The seek ${describeCounts(done, hasFilter)}.`,
         describeRedrives("It has cancelled", done),
       ],
     }),
@@ -59,6 +65,7 @@ class SeekForm {
 
   #names;
   #topic;
+  #hasFilter;
   #redraw;
 
   /** Why the broker has made no plan. */
@@ -70,9 +77,10 @@ class SeekForm {
   /** The text of each control. An empty partition stands for all of them. */
   #values = { target: "earliest", partition: "", offset: "", time: "" };
 
-  constructor(names, topic, redraw) {
+  constructor(names, topic, hasFilter, redraw) {
     this.#names = names;
     this.#topic = topic;
+    this.#hasFilter = hasFilter;
     this.#redraw = redraw;
 
     if (topic.replay_refusal) {
@@ -118,7 +126,7 @@ class SeekForm {
     if (target === "offset" && partition === "") {
       return "An offset belongs to one partition.";
     }
-    if (target === "offset" && !/^\d+$/.test(offset)) {
+    if (target === "offset" && (!/^\d+$/.test(offset) || BigInt(offset) > MAX_NUMBER)) {
       const { start, end } = this.#topic.partitions[Number(partition)];
       return `Choose an offset from ${start} to ${end}.`;
     }
@@ -133,7 +141,8 @@ class SeekForm {
     if (target === "offset") {
       to = { offset: BigInt(offset) };
     } else if (target === "time") {
-      to = { time: BigInt(Math.max(new Date(time).getTime(), 0)) * 1_000_000n };
+      const nanoseconds = BigInt(Math.max(new Date(time).getTime(), 0)) * 1_000_000n;
+      to = { time: nanoseconds < MAX_NUMBER ? nanoseconds : MAX_NUMBER };
     }
     return { ...this.#names, partition: partition || undefined, to: toJson(to) };
   }
@@ -161,6 +170,7 @@ class SeekForm {
       target === "time" &&
         ui.field("Time, in your time zone", this.#control("input", "time", time)),
       h("p", { class: "effect", "aria-live": "polite" }, this.#effect()),
+      this.plan && this.#hasFilter && h("p", {}, FILTER_NOTE),
       this.plan && h("p", {}, this.#destination()),
       refusal && h("p", { class: "no-replay" }, ui.prose(forwardOnly(refusal))),
       h("p", { class: "muted" }, "Running handlers finish, but their results may no longer count."),
@@ -182,10 +192,11 @@ class SeekForm {
 
   #effect() {
     if (this.#failure) {
-      return ui.prose(format.sentence(this.#failure.message));
+      // The name of the library's argument means nothing in this dialog.
+      return ui.prose(format.sentence(this.#failure.message.replace(/^invalid \w+: /, "")));
     }
     if (this.plan) {
-      return `This ${describeCounts(this.plan)}.`;
+      return `This ${describeCounts(this.plan, this.#hasFilter)}.`;
     }
     return this.#missingInput() ?? "Counting…";
   }
@@ -212,11 +223,12 @@ function forwardOnly(replayRefusal) {
   return format.sentence(`the group can only move forward, because ${replayRefusal}`);
 }
 
-function describeCounts(plan) {
+function describeCounts(plan, hasFilter) {
+  const bound = (count) => (hasFilter && count > 0 ? "up to " : "");
   const skipped = format.count(plan.skipped, "unsettled record");
   const replayed = format.count(plan.replayed, "settled record");
 
-  return `skips ${skipped}, and repeats ${replayed}`;
+  return `skips ${bound(plan.skipped)}${skipped}, and repeats ${bound(plan.replayed)}${replayed}`;
 }
 
 function describeRedrives(opening, { cancelled_redrives: count }) {

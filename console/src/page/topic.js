@@ -29,7 +29,8 @@ export class TopicView {
     const limit = ui.PAGE_SIZE;
 
     const description = await get("topic", { topic, skip, limit }, signal);
-    const { summary, partitions, has_keys: hasKeys, replay_refusal: replayRefusal } = description;
+    const { summary, partitions, has_keys: hasKeys } = description;
+    const retentionNote = describeRetention(description);
     const { overview } = await get("overview", { search: `${topic}/`, limit }, signal);
 
     // The search also finds the topics whose names end with this one.
@@ -42,7 +43,7 @@ export class TopicView {
     await this.#reader.load(summary, signal);
 
     const { time } = overview;
-    this.#loaded = { summary, partitions, hasKeys, replayRefusal, skip, groups, time };
+    this.#loaded = { summary, partitions, hasKeys, retentionNote, skip, groups, time };
   }
 
   render() {
@@ -115,4 +116,12 @@ export class TopicView {
       ui.skipPager(skip, summary.partitions),
     );
   }
+}
+
+/** Explains that a topic drops its finished records, if it does. */
+function describeRetention({ replay_refusal: refusal, retains_only_unacked: isUnacked }) {
+  if (isUnacked) {
+    return "The topic has `Unacked` retention, so it drops what every group has finished.";
+  }
+  return refusal && format.sentence(refusal);
 }

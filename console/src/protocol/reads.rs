@@ -291,7 +291,12 @@ mod json_text {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<StartAt, D::Error> {
-        serde_json::from_str(&String::deserialize(input)?).map_err(de::Error::custom)
+        let expected = concat!(
+            r#"`to` must be "earliest", "latest", {"offset": N}, {"last_n": N} or {"time": N}, "#,
+            "where N is a whole number from 0 to 2^64 - 1",
+        );
+
+        serde_json::from_str(&String::deserialize(input)?).map_err(|_| de::Error::custom(expected))
     }
 }
 

@@ -18,6 +18,7 @@ use crate::durable::format::{DelayKey, DelayedRow, GroupField, Key, TopicRow, co
 use crate::durable::group::restore_partition;
 use crate::error::{Error, StorageError};
 use crate::log::ClockReading;
+use crate::policy::RetentionPolicy;
 use crate::position::LogStart;
 use crate::stats::StorageStats;
 use crate::time::Timestamp;
@@ -92,6 +93,10 @@ impl Directory {
 }
 
 impl<'a> StoppedTopic<'a> {
+    pub(crate) fn retains_only_unacked(self) -> bool {
+        self.row.retention == RetentionPolicy::Unacked
+    }
+
     pub(crate) fn codec(&self) -> &str {
         &self.row.settings.codec
     }

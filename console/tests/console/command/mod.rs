@@ -1,5 +1,6 @@
 //! The `ringlog` command, run as a process.
 
+mod advice;
 mod changes;
 mod connection;
 mod dead_letters;

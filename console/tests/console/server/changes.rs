@@ -307,6 +307,16 @@ async fn plan_for_many_partitions_is_applied_unless_it_is_outdated() {
     assert_eq!(apply(get_plan().await, "current").await, 200);
 }
 
+#[tokio::test]
+async fn plan_for_an_offset_that_is_too_large_names_the_valid_targets() {
+    let to = "%7B%22offset%22:99999999999999999999999%7D";
+    let request = Call::get(&format!("/api/seek-plan?topic=jobs&group=workers&to={to}"));
+    let problem = request.send(&Fixture::new().router()).await.json();
+
+    let error = problem["error"].as_str().unwrap();
+    assert!(error.contains("a whole number from 0 to"), "{error}");
+}
+
 #[cfg(feature = "durable")]
 #[test]
 fn backup_without_a_console_is_refused_for_lack_of_a_directory() {

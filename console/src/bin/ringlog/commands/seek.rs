@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use ringlog::admin::{PartitionSeek, SeekPlan};
+use ringlog::admin::{GroupDescription, PartitionSeek, SeekPlan};
 use ringlog::time::Timestamp;
 use ringlog::{Position, StartAt};
 use ringlog_console::protocol::{ApplySeek, GetSeekPlan, Seek};
@@ -14,7 +14,7 @@ use super::pages;
 use crate::error::{CommandError, Result, Status};
 use crate::output::Column::Number;
 use crate::output::Output;
-use crate::target::Target;
+use crate::target::{Kind, Target};
 use crate::text::count;
 
 /// The most partitions that the confirmation lists.
@@ -56,6 +56,8 @@ impl FromStr for Destination {
             StartAt::Latest
         } else if let Ok(offset) = text.parse() {
             StartAt::Offset(offset)
+        } else if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err("this number is too large for an offset; `latest` is the end of the log");
         } else if let Some(Ok(number)) = text.strip_prefix("last:").map(str::parse) {
             StartAt::LastN(number)
         } else if let Ok(time) = humantime::parse_rfc3339(text) {
@@ -81,7 +83,8 @@ impl Destination {
 pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> {
     let name = &args.name;
     let topic = pages::topic(target, &name.topic)?;
-    let to = args.to.resolve(name.look_up(target)?.time);
+    let group = name.look_up(target)?;
+    let to = args.to.resolve(group.time);
 
     let is_offset = matches!(to, StartAt::Offset(_));
     if is_offset && args.partition.is_none() && topic.partitions.len() > 1 {
@@ -97,7 +100,7 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     let positions = if out.skips_questions() {
         seek_at_once(request, target, out)?
     } else {
-        confirm_and_seek(name, &request, target, out)?
+        confirm_and_seek(name, &group, &request, target, out)?
     };
 
     if out.is_json() {
@@ -134,6 +137,7 @@ fn seek_at_once(request: GetSeekPlan, target: &Target, out: &Output) -> Result<V
 /// Asks until the user declines, or confirms a plan that still holds.
 fn confirm_and_seek(
     name: &GroupName,
+    group: &GroupDescription,
     request: &GetSeekPlan,
     target: &Target,
     out: &Output,
@@ -141,7 +145,12 @@ fn confirm_and_seek(
     loop {
         let plan = target.call(request)?;
         note_removed_offset(request.to, &positions(&plan), out);
-        out.confirm(&describe(name, &plan))?;
+
+        let mut question = describe(name, &plan);
+        if plan.skipped > 0 || plan.replayed > 0 {
+            question.extend(describe_filter(group, target).map(String::from));
+        }
+        out.confirm(&question)?;
 
         let seek = ApplySeek {
             topic: name.topic.clone(),
@@ -214,4 +223,15 @@ fn describe_redrives(plan: &SeekPlan) -> Option<String> {
 
     (plan.cancelled_redrives > 0)
         .then(|| format!("The seek cancels the redrive of {records}, whose dead letters stay."))
+}
+
+/// Says that the counts of a plan are upper bounds, if that may be so.
+fn describe_filter(group: &GroupDescription, target: &Target) -> Option<&'static str> {
+    match target.kind {
+        Kind::Directory { .. } => Some(
+            "If the group has a filter, these counts include the records that the filter excludes.",
+        ),
+        _ if group.has_filter => Some("These counts include the records that the filter excludes."),
+        _ => None,
+    }
 }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringlog::Error;
-use ringlog::admin::{Admin, RecordPage, RecordView};
+use ringlog::admin::{Admin, RecordPage, RecordView, TopicDescription};
 use ringlog_console::protocol::{GetRecords, SearchRecords};
 use serde_json::json;
 
@@ -95,11 +95,7 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
     if cursors.iter().all(|it| it.unread.is_empty()) && !out.is_json() {
         out.note("There are no retained records.");
     }
-    if let Some(reason) = pages::topic(target, topic)?.replay_refusal {
-        out.note(&format!(
-            "This shows only unfinished records, because {reason}."
-        ));
-    }
+    note_dropped_records(&pages::topic(target, topic)?, out);
 
     match args.from {
         None => tail.print_last(&mut cursors, args.limit.unwrap_or(DEFAULT_LIMIT))?,
@@ -118,6 +114,16 @@ pub(crate) fn run(args: &Args, target: &Target, out: &Output) -> Result<Status> 
         tail.print_unread(&mut cursors, u64::MAX)?;
     }
     Ok(Status::Success)
+}
+
+fn note_dropped_records(topic: &TopicDescription, out: &Output) {
+    if let Some(reason) = &topic.replay_refusal {
+        out.note(&format!(
+            "This shows only unfinished records, because {reason}."
+        ));
+    } else if topic.retains_only_unacked {
+        out.note("The topic has `Unacked` retention, so it drops what every group has finished.");
+    }
 }
 
 fn move_to(cursors: &mut [Cursor], offset: u64) -> Result<()> {
