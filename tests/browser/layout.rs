@@ -81,3 +81,22 @@ async fn long_ids_and_offsets_fit_on_a_phone() {
     browser.click(".heading a", "events").await;
     assert_fits(&browser, "Records").await;
 }
+
+#[tokio::test]
+async fn the_header_fits_on_a_phone_with_large_text() {
+    const IS_INSIDE: &str = "[...document.querySelector('.bar').children].every((item) => {
+        const { right, bottom } = item.getBoundingClientRect();
+        return right <= innerWidth && bottom <= item.parentNode.getBoundingClientRect().bottom;
+    })";
+
+    let webhooks = Webhooks::with_dead_letters(0).await;
+    let site = Site::new(&webhooks.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+    browser.wait_for(".live", "Live").await;
+
+    browser.resize(320, 640).await;
+    browser
+        .evaluate("document.body.style.fontSize = '28px'")
+        .await;
+    assert_eq!(browser.evaluate(IS_INSIDE).await, true);
+}

@@ -61,7 +61,8 @@ impl Jobs {
     }
 }
 
-async fn open_dialog(site: &Site, browser: &Browser, group: &str) {
+/// Opens the dialog for a group of the topic `jobs`.
+pub(crate) async fn open_dialog(site: &Site, browser: &Browser, group: &str) {
     let route = site.route(&format!("group?topic=jobs&group={group}"));
 
     browser.go_to(&route).await;
@@ -71,7 +72,7 @@ async fn open_dialog(site: &Site, browser: &Browser, group: &str) {
 }
 
 /// Gives a control of the dialog the value of a JavaScript expression.
-async fn enter(browser: &Browser, name: &str, value: &str) {
+pub(crate) async fn enter(browser: &Browser, name: &str, value: &str) {
     let control = format!("document.querySelector('dialog [name={name}]')");
     let event = "new Event('input', { bubbles: true })";
 
@@ -98,7 +99,8 @@ async fn announced(browser: &Browser) -> (u64, u64) {
     (number_after("skips "), number_after("repeats "))
 }
 
-fn counted(group: &Group<u64>) -> (u64, u64) {
+/// Returns the numbers of records that a group has skipped and repeated.
+pub(crate) fn counted(group: &Group<u64>) -> (u64, u64) {
     let counters = group.stats().counters;
 
     (counters.skipped, counters.replayed)
@@ -241,4 +243,17 @@ async fn a_plan_keeps_all_digits_of_its_offsets() {
         browser.evaluate(script).await,
         r#"{"offset":1152921504606846977}"#
     );
+}
+
+#[tokio::test]
+async fn counts_of_a_group_that_filters_are_upper_bounds() {
+    let jobs = Jobs::new();
+    let config = GroupConfig::<u64>::latest().filter(|job| *job == 0);
+    jobs.topic.group("audit", config).unwrap();
+    let site = Site::new(&jobs.broker).await;
+    let browser = site.open_as(OPERATOR).await;
+
+    open_dialog(&site, &browser, "audit").await;
+    browser.wait_for(".effect", "repeats up to 20").await;
+    browser.wait_for("dialog", "that the filter excludes").await;
 }
