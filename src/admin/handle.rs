@@ -57,7 +57,8 @@ impl Admin {
     /// The default time without progress after which a partition counts as stalled.
     pub const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-    /// Creates a handle for a running broker.
+    /// Creates a handle for a running broker. It finds a stored topic or group only once the program
+    /// has declared it.
     pub fn new(broker: &Broker) -> Self {
         Self::with_stall_threshold(broker, Self::STALL_THRESHOLD)
     }
@@ -192,7 +193,7 @@ impl Admin {
     /// copy. In memory and on disk, a running broker shows such records before the start of the log.
     ///
     /// This moves no group and retains no record. A record that is removed during the call is left
-    /// out, and so is one that is older than the topic's `max_age`. Consecutive records that the
+    /// out, and so is one in the log that is older than the topic's `max_age`. Consecutive records that the
     /// storage has lost or cannot read appear as one [unavailable](crate::admin::Payload) record.
     /// A page can thus have fewer records than `limit`, although more follow it.
     ///

@@ -120,7 +120,9 @@ impl<'a> PageBuilder<'a> {
         timestamp: Option<Timestamp>,
         content: impl FnOnce() -> Option<Content>,
     ) {
-        if timestamp.is_some_and(|time| time < self.oldest_time) {
+        // A record before the start is a group's copy, which a redrive delivers at any age.
+        let is_in_log = offset >= self.page.retained.start;
+        if is_in_log && timestamp.is_some_and(|time| time < self.oldest_time) {
             return;
         }
         let Some(Content { key, payload }) = content() else {

@@ -405,7 +405,7 @@ impl<'a> Survey<'a> {
 fn retains_only_unacked(topic: &TopicState, backend: BackendKind) -> bool {
     match backend {
         BackendKind::Memory => topic.topic.logs[0].config().finished == FinishedRecords::Removed,
-        _ => topic.backend.keeps_only_backlog(),
+        _ => topic.backend.retains_only_unacked(),
     }
 }
 

@@ -156,7 +156,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     }
 
     /// Returns `true` if the storage removes a record as soon as all groups have finished it.
-    fn keeps_only_backlog(&self) -> bool {
+    fn retains_only_unacked(&self) -> bool {
         false
     }
 

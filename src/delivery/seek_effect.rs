@@ -63,7 +63,7 @@ impl Progress {
     /// the redriven ones, and returns how many it has skipped. The later records stay as they are.
     #[cfg(feature = "admin")]
     pub(crate) fn skip_below(&mut self, requested: u64, offset: u64) -> u64 {
-        self.window.withdraw_redrives();
+        self.window.fence_and_cancel_redrives();
 
         for offsets in self.seek_effect(requested, offset).passed {
             self.window.fence(offsets.clone());

@@ -48,13 +48,7 @@ impl PartitionView<'_> {
             .inspect(|progress| progress.window.has_only_postponements())
     }
 
-    /// Returns the number of the partition's redriven records that are not settled again yet.
-    pub(crate) fn unsettled_redrives(self) -> u64 {
-        self.cursor()
-            .inspect(|progress| progress.window.unsettled_redrives())
-    }
-
-    /// Returns the number of those that wait for a retry, or behind a record that does.
+    /// Returns the number of redriven records that wait for a retry, or behind a record that does.
     pub(crate) fn retrying_redrives(self) -> u64 {
         self.cursor()
             .inspect(|progress| progress.window.retrying_redrives())

@@ -84,9 +84,10 @@ pub enum DeliveryState {
     /// filtered, or whose dead letter has been removed or can no longer be read. The group does not
     /// remember each of those. An acknowledged record therefore also has this state if the group has
     /// ever dropped or filtered a record of the partition. It can also have this state once it has
-    /// left the log.
+    /// left the log, and has it after a restart or a redrive.
     Passed,
-    /// The record is in the group's dead-letter queue, or is being moved there.
+    /// The record is in the group's dead-letter queue, or is being moved there. During a redrive, it
+    /// has the state of that delivery instead.
     DeadLettered,
 }
 

@@ -1,6 +1,6 @@
 //! Tools for testing code that uses a broker. This module needs the `testing` feature.
 //!
-//! Enable it for tests only by listing `ringlog` under `[dev-dependencies]` with
+//! Enable it for tests only by listing `ringlog-broker` under `[dev-dependencies]` with
 //! `features = ["testing"]`.
 //!
 //! [`Simulator`] runs a broker on one thread with a manual clock, so that a test of retries or

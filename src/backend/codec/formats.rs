@@ -56,7 +56,8 @@ const UNKNOWN_LENGTH: &str = "postcard cannot write a struct with a flattened fi
 /// with `skip_deserializing`. Such a field is refused only if its default is written with other
 /// fields or types than its value, as with a `serde_json::Value`, or with `skip_serializing_if` beside
 /// a flattened field. Use `skip` for it instead. A field with `skip` or `skip_serializing` is never
-/// stored, and is read back as its default.
+/// stored, and is read back as its default. No check can see `skip_serializing_if` on a field of a
+/// tuple struct or a tuple variant, so do not use it there with any codec.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePack;
 
@@ -72,7 +73,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
             .with_struct_map()
             .with_human_readable();
 
-        Checked(value, Limits::ANY_FLOAT).serialize(&mut serializer)?;
+        Checked(value, Limits::DEFAULT).serialize(&mut serializer)?;
         Ok(outline::trace(value)?)
     }
 
@@ -138,11 +139,10 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 ///
 /// Publishing a value [fails](Codec::verify) if it uses `#[serde(untagged)]`, `tag` or `flatten`, if
 /// `skip_serializing_if` omits one of its fields, or if it has a variant that follows one with `skip`.
-/// To find the last two, the publish decodes and encodes a value with an enum or an omitted field a
-/// second time.
+/// To find such a variant, the publish decodes and encodes a value with an enum a second time.
 ///
-/// Do not use `skip_serializing` or `skip_deserializing` on a field without the other. No check can see
-/// them, and if the bytes that are left happen to fit, the record **decodes to a wrong value**.
+/// Do not use `skip_serializing` or `skip_deserializing` on a field or a variant without the other. No
+/// check can see them all, and if the bytes that are left happen to fit, the record **decodes to a wrong value**.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -152,7 +152,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     }
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        match postcard::to_extend(&Checked(value, Limits::VARIANT_INDICES), buffer) {
+        match postcard::to_extend(&Checked(value, Limits::POSITIONAL), buffer) {
             Ok(()) => Ok(()),
             Err(SerializerError::SeqLengthUnknown) => Err(UNKNOWN_LENGTH.into()),
             Err(SerializerError::Custom(ref custom)) if let Some(message) = custom.message() => {

@@ -5,7 +5,7 @@
 //! format's serializer and deserializer, and count the levels themselves.
 //!
 //! The wrappers also notice the values that could decode as other ones (`signs`). A publish compares
-//! only those with their decoded copy, and those that serde buffers in more detail (`outline`).
+//! only those with their decoded copy, where necessary field by field (`outline`).
 
 mod deserializer;
 mod erased;

@@ -70,6 +70,8 @@ enum Step {
     Keys,
     /// The value of a field or a `Some`, or the values of a collection.
     Contents,
+    /// The absence of a value in a field that `skip_serializing_if` omits.
+    Omitted,
 }
 
 /// The types that are told apart. The formats do not keep the width of an integer.
@@ -92,19 +94,10 @@ enum Type {
 impl Outline {
     /// Fails with a message for the publisher if `copy` has other types or fields.
     pub(super) fn compare(&self, copy: &Self) -> Result<(), String> {
-        let Some(change) = self.find_change(copy, &mut Vec::new()) else {
-            return Ok(());
-        };
-
-        Err(format!(
-            "the value would {change} when it is read back, because serde chooses an earlier \
-             variant of an untagged enum, cannot restore a flattened `Option`, or also gives a tag to \
-             a flattened map; give the enum a tag, remove `flatten`, or use `#[serde(skip)]` for a \
-             field that need not be stored"
-        ))
+        self.find_change(copy, &mut Vec::new()).map_or(Ok(()), Err)
     }
 
-    /// Describes the first difference. `path` has the names of the fields that lead to this place.
+    /// Explains the first difference. `path` has the names of the fields that lead to this place.
     fn find_change<'a>(&'a self, copy: &Self, path: &mut Vec<&'a str>) -> Option<String> {
         for step in self.parts.keys().chain(copy.parts.keys()) {
             let before = self.count_of(step);
@@ -114,18 +107,21 @@ impl Outline {
             }
 
             match step {
-                Step::Type(_) if path.is_empty() => return Some("have another type".into()),
+                Step::Type(_) if path.is_empty() => return Some(misread("have another type")),
                 Step::Type(_) => {
                     let field = path.join(".");
-                    return Some(format!("have another type in the field `{field}`"));
+                    return Some(misread(&format!(
+                        "have another type in the field `{field}`"
+                    )));
                 }
                 Step::Field(name) => {
                     let verb = if before > after { "lose" } else { "gain" };
                     let field = [path.as_slice(), &[name]].concat().join(".");
-                    return Some(format!("{verb} the field `{field}`"));
+                    return Some(misread(&format!("{verb} the field `{field}`")));
                 }
+                Step::Omitted if after < before => return Some(other_default(&path.join("."))),
                 // The default of a field that is not read can have another length or variant.
-                Step::Variant(_) | Step::Keys | Step::Contents => {}
+                Step::Variant(_) | Step::Keys | Step::Contents | Step::Omitted => {}
             }
         }
 
@@ -172,6 +168,22 @@ impl Outline {
     fn add_contents<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         value.serialize(self.add(Step::Contents))
     }
+}
+
+fn misread(change: &str) -> String {
+    format!(
+        "the value would {change} when it is read back, because serde chooses an earlier variant \
+         of an untagged enum, cannot restore a flattened `Option`, or also gives a tag to a \
+         flattened map; give the enum a tag, remove `flatten`, or use `#[serde(skip)]` for a field \
+         that need not be stored"
+    )
+}
+
+fn other_default(field: &str) -> String {
+    format!(
+        "`skip_serializing_if` omits the field `{field}`, which would be read back as a default \
+         that is another value; remove that attribute, or omit only the default"
+    )
 }
 
 /// Implements methods that write a value without contents, given its type.
@@ -334,7 +346,7 @@ macro_rules! trace_fields {
             }
 
             fn skip_field(&mut self, name: Name) -> Result<(), Error> {
-                self.add_field(name);
+                self.add_field(name).add(Step::Omitted);
                 Ok(())
             }
 

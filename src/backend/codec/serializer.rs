@@ -16,7 +16,7 @@ const RAW_JSON: &str = "$serde_json::private::RawValue";
 pub(super) struct Limits {
     depth: usize,
     needs_finite_floats: bool,
-    stores_variant_indices: bool,
+    is_positional: bool,
     /// Whether the value is all that a `Some` contains.
     is_in_some: bool,
     /// Whether the value is the text of a `RawValue` that is all that a `Some` contains.
@@ -24,10 +24,10 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    pub(super) const ANY_FLOAT: Self = Self {
+    pub(super) const DEFAULT: Self = Self {
         depth: MAX_DEPTH,
         needs_finite_floats: false,
-        stores_variant_indices: false,
+        is_positional: false,
         is_in_some: false,
         is_raw_json_in_some: false,
     };
@@ -35,19 +35,31 @@ impl Limits {
     /// For a format that would write other floats as null.
     pub(super) const FINITE_FLOATS: Self = Self {
         needs_finite_floats: true,
-        ..Self::ANY_FLOAT
+        ..Self::DEFAULT
     };
 
-    /// For a format that writes the index of a variant, and not its name.
-    pub(super) const VARIANT_INDICES: Self = Self {
-        stores_variant_indices: true,
-        ..Self::ANY_FLOAT
+    /// For a format that knows fields and variants by their positions, and not by their names.
+    pub(super) const POSITIONAL: Self = Self {
+        is_positional: true,
+        ..Self::DEFAULT
     };
 
     fn note_variant(self, index: u32) {
-        if self.stores_variant_indices {
+        if self.is_positional {
             signs::note_variant_index(index);
         }
+    }
+
+    fn omit_field<E: Error>(self, name: Name) -> Result<(), E> {
+        if self.is_positional {
+            return Err(E::custom(format_args!(
+                "`skip_serializing_if` omits the field `{name}`, which the format would read from \
+                 the bytes of the next one; remove that attribute, or choose another codec"
+            )));
+        }
+
+        signs::note_omitted_field();
+        Ok(())
     }
 
     /// Returns the limits of the next level.
@@ -278,7 +290,7 @@ macro_rules! forward_state {
             })*
 
             $(fn $omit(&mut self, key: Name) -> Result<(), S::Error> {
-                signs::note_omitted_field();
+                self.1.omit_field(key)?;
                 self.0.$omit(key)
             })?
 

@@ -18,9 +18,8 @@ pub(super) struct Signs {
     /// MessagePack and JSON write `Some(None)` and `Some(())` as the same null as `None`. Whether
     /// such a null decodes correctly depends on the payload type, which can omit a field that is `None`.
     nested_nulls: u64,
-    /// The fields that `skip_serializing_if` has omitted. A format with names reads such a field as
-    /// its default, and postcard reads it from the bytes of the next one.
-    omitted_fields: u64,
+    /// The fields that `skip_serializing_if` has omitted. Such a field is read as its default.
+    pub(super) omitted_fields: u64,
     /// The sum of the variants' indices, if the format stores those. serde counts a variant with
     /// `skip` when it writes an index but not when it reads one, and so reads a later variant.
     variant_indices: u64,
@@ -40,12 +39,6 @@ impl Signs {
             return Err(
                 "the value has a `Some(None)` or another null in a `Some`, which would be read \
                  back as `None`; publish `None` instead, or use an enum",
-            );
-        }
-        if copy.omitted_fields < self.omitted_fields {
-            return Err(
-                "a field that `skip_serializing_if` omits would be read back with another value; \
-                 remove that attribute, or use a format with field names and omit only the default",
             );
         }
         if copy.variant_indices != self.variant_indices {

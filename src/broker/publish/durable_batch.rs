@@ -15,7 +15,7 @@ use super::publisher::Publisher;
 use crate::config::router::Router;
 use crate::error::PublishErrorKind;
 use crate::executor::mode::Mode;
-use crate::log::{EncodedPart, Pushed};
+use crate::log::{EncodedPart, PushedBytes};
 use crate::ring::{ValueBatch, Values};
 
 /// The next values of a batch, of which one push is to append up to `max` to `partition`.
@@ -69,7 +69,8 @@ impl Publisher {
                     let push = poll_fn(|cx| {
                         let count = Cell::new(0);
                         let hand_over = |offset| {
-                            let bytes = Pushed::Several(part.clone(), next..next + count.get());
+                            let bytes =
+                                PushedBytes::Several(part.clone(), next..next + count.get());
                             self.logs[partition as usize].hand_over(offset, bytes);
                         };
                         let push = Push {
@@ -139,7 +140,7 @@ impl Publisher {
 
         if last_offsets.is_empty() {
             appended?;
-            return self.confirm(Appended::Anything, waits).await;
+            return self.confirm(Appended::Everything, waits).await;
         }
 
         for (partition, log) in (0..).zip(self.logs.iter()) {

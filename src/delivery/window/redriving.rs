@@ -202,13 +202,16 @@ impl Window {
         mem::take(&mut self.retries_mut().acked_redriven)
     }
 
+    fn redriven_offsets(&self) -> Vec<u64> {
+        let retries = self.retries.iter();
+
+        Vec::from_iter(retries.flat_map(|retries| retries.redriven().offsets()))
+    }
+
     /// Fences and removes the redriven records, except those that are getting a new dead letter.
     #[cfg(feature = "admin")]
-    pub(in crate::delivery) fn withdraw_redrives(&mut self) {
-        let retries = self.retries.iter();
-        let records = retries.flat_map(|retries| retries.redriven().offsets());
-
-        for offset in Vec::from_iter(records) {
+    pub(in crate::delivery) fn fence_and_cancel_redrives(&mut self) {
+        for offset in self.redriven_offsets() {
             self.fence(offset..offset + 1);
 
             if self.spans.span_of(offset).is_none() {
@@ -219,10 +222,7 @@ impl Window {
 
     /// Removes all redriven records. The caller has removed all spans.
     pub(super) fn cancel_redrives(&mut self) {
-        let retries = self.retries.iter();
-        let records = retries.flat_map(|retries| retries.redriven().offsets());
-
-        for offset in Vec::from_iter(records) {
+        for offset in self.redriven_offsets() {
             self.remove_from_queue(offset);
         }
     }

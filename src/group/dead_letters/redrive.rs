@@ -37,6 +37,14 @@ pub(crate) struct PreparedRedrive {
     record: RedrivenRecord,
 }
 
+impl PartitionView<'_> {
+    /// Returns the number of the partition's redriven records that are not settled again yet.
+    pub(crate) fn unsettled_redrives(self) -> u64 {
+        self.cursor()
+            .inspect(|progress| progress.window.unsettled_redrives())
+    }
+}
+
 impl GroupState {
     /// Takes step 1, which runs user code. `records` has the payload, if it could be copied.
     pub(crate) fn prepare_redrive(
@@ -152,9 +160,7 @@ impl GroupState {
 
     /// Returns the number of redriven records that are not settled again yet.
     pub(crate) fn unsettled_redrives(&self) -> u64 {
-        let count = |progress: &Progress| progress.window.unsettled_redrives();
-
-        self.views().map(|p| p.cursor().inspect(count)).sum()
+        self.views().map(PartitionView::unsettled_redrives).sum()
     }
 
     /// Returns the number of redriven records that have ever been acknowledged.

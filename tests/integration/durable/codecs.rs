@@ -536,6 +536,31 @@ fn omitted_field_that_would_come_back_changed_fails_its_publish() {
     assert_accepted(Json, Job::Upload { retries: Some(1) });
 }
 
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Line {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+}
+
+#[test]
+fn postcard_refuses_an_omitted_field_that_the_next_bytes_would_restore() {
+    let value = (Line { note: None }, 0_u8, vec![1_u8, 9]);
+
+    assert_refused(Postcard, value, "omits the field `note`");
+}
+
+#[test]
+fn omitted_field_in_a_part_that_is_not_read_is_accepted() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Invoice {
+        #[serde(skip_deserializing)]
+        lines: Vec<Line>,
+    }
+
+    let lines = vec![Line { note: None }];
+    assert_accepted(MessagePack, Invoice { lines });
+}
+
 #[test]
 fn postcard_says_why_it_cannot_encode_a_value() {
     assert_refused(Postcard, Order::<Fee<u8>>::new(None), "remove `flatten`");

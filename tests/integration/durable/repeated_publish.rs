@@ -21,12 +21,15 @@ type Attempt = Box<dyn FnMut() -> bool + Send>;
 /// Declares the topic `t`, whose publishes wait for 10 ms of the broker's clock.
 type Declare = Box<dyn Fn(&Broker, CancellationToken) -> Attempt>;
 
-const TOPIC_BATCHES: [fn(&Topic<u64>, &mut Vec<u64>) -> bool; 2] = [
+/// Publishes the values through a handle. Returns `true` if that succeeds.
+type PublishBatch<H> = fn(&mut H, &mut Vec<u64>) -> bool;
+
+const TOPIC_BATCHES: [PublishBatch<Topic<u64>>; 2] = [
     |topic, values| topic.publish_batch(values).is_ok(),
     |topic, values| block_on(topic.publish_batch_async(values)).is_ok(),
 ];
 
-const PRODUCER_BATCHES: [fn(&mut Producer<u64>, &mut Vec<u64>) -> bool; 3] = [
+const PRODUCER_BATCHES: [PublishBatch<Producer<u64>>; 3] = [
     |producer, values| producer.publish_batch(values).is_ok(),
     |producer, values| block_on(producer.publish_batch_async(values)).is_ok(),
     |producer, values| {
@@ -58,8 +61,8 @@ fn all_declarations() -> Vec<Declare> {
             let topic = broker.create_topic("t", config()).unwrap();
             topic.flush().unwrap();
 
-            let (topic, mut values) = (topic.with_cancellation(token), vec![7]);
-            Box::new(move || publish(&topic, &mut values))
+            let (mut topic, mut values) = (topic.with_cancellation(token), vec![7]);
+            Box::new(move || publish(&mut topic, &mut values))
         }));
     }
 

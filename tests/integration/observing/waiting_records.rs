@@ -85,6 +85,31 @@ fn pages_and_searches_have_the_waiting_records_that_have_left_the_log() -> TestR
 }
 
 #[test]
+fn page_has_a_redriven_record_that_is_older_than_max_age() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().max_age(secs(60));
+    let topic = simulator
+        .broker()
+        .create_topic("t", config.format_with(|value| *value))?;
+
+    let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
+    let group = topic.group("g", config.retry(RetryPolicy::fixed(5, secs(3600))))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    consumer.try_recv(1)?.nack(Failure::reject("invalid"))?;
+    simulator.advance(secs(120));
+
+    let admin = Admin::new(simulator.broker());
+    let id = group.dead_letters(None, 1)?[0].id().unwrap();
+    admin.redrive("t", "g", &[id])?;
+    consumer.try_recv(1)?.nack("down")?;
+
+    assert_eq!(offsets(&admin.records("t", 0, Some(0), 9)?), [0]);
+    Ok(())
+}
+
+#[test]
 fn group_whose_redriven_records_fail_again_is_retrying() {
     each_order(|order| {
         let mut jobs = Jobs::new(order)?;
