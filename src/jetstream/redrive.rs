@@ -229,7 +229,8 @@ impl Redrives {
             return None;
         }
 
-        requests.sort_by_key(|(id, _)| self.failures.get(id));
+        // In key order, the first record to arrive takes its key's turn.
+        requests.sort_by_key(|&(id, offset)| (self.failures.get(&id), offset));
         requests.truncate(MAX_PER_TASK);
 
         let dead_letters = self.dead_letters.clone();

@@ -69,7 +69,7 @@ async fn feed(topic: Topic<u64>) {
     let mut ticks = interval(Duration::from_millis(10));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    for job in 0.. {
+    for job in 0..=u64::MAX {
         ticks.tick().await;
         _ = topic.try_publish(job);
     }

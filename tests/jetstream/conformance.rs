@@ -977,6 +977,39 @@ fn ack_of_a_redriven_record_removes_all_of_its_dead_letters() {
 }
 
 #[test]
+fn redrive_delivers_the_records_of_a_key_in_offset_order() {
+    on_each_backend(async |fixture| {
+        let config = Config::earliest().order(DeliveryOrder::Key);
+        let (_topic, group) = fixture
+            .filled_with(fixture.replayable(1), 17, config)
+            .await?;
+
+        let (sender, received) = mpsc::channel();
+        let mut calls = 0;
+        group.subscribe("m", move |record: Record<'_, Event>| {
+            if record.key != 0 {
+                return Ok(());
+            }
+
+            calls += 1;
+            if calls <= 2 {
+                return Err(Failure::reject("no"));
+            }
+            Ok(sender.send(record.id)?)
+        })?;
+        fixture.drain().await;
+
+        let dead_letters = group.dead_letters(None, usize::MAX)?;
+        let newest_first = dead_letters.iter().rev().flat_map(DeadLetter::id);
+        assert_eq!(group.redrive(newest_first)?.accepted, 2);
+
+        fixture.drain().await;
+        assert_eq!(Vec::from_iter(received.try_iter()), [0, 16]);
+        Ok(())
+    });
+}
+
+#[test]
 fn seek_cancels_a_redrive() {
     on_each_backend(async |fixture| {
         let (_topic, group) = fixture
