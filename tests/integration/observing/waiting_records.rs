@@ -102,7 +102,7 @@ fn page_has_a_redriven_record_that_is_older_than_max_age() -> TestResult {
 
     let admin = Admin::new(simulator.broker());
     let id = group.dead_letters(None, 1)?[0].id().unwrap();
-    admin.redrive("t", "g", &[id])?;
+    assert_eq!(admin.redrive("t", "g", &[id])?.accepted, 1);
     consumer.try_recv(1)?.nack("down")?;
 
     assert_eq!(offsets(&admin.records("t", 0, Some(0), 9)?), [0]);
