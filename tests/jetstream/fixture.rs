@@ -1,6 +1,6 @@
-//! A topic that version 0.6.0 has written, on nats-server 2.10.27. Never write it again.
+//! Topics that versions 0.6.0 and 0.7.0 have written, on nats-server 2.10.27. Never write them again.
 //!
-//! The fixture is the server's own directory, because the entries name the records' timestamps. The
+//! Each fixture is the server's own directory, because the entries name the records' timestamps. The
 //! topic has the events `0..6`. The group `h` has settled five of them. The group `g` has rejected
 //! event 1 both before and after a seek, has a retry for event 2, and has not received 4 and 5.
 
@@ -31,7 +31,16 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 
 #[test]
 fn topic_of_version_0_6_opens_with_its_groups_retries_and_dead_letters() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/jetstream-0.6");
+    assert_opens_whole("fixtures/jetstream-0.6");
+}
+
+#[test]
+fn topic_of_version_0_7_opens_with_its_groups_retries_and_dead_letters() {
+    assert_opens_whole("fixtures/jetstream-0.7");
+}
+
+fn assert_opens_whole(directory: &str) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
     let mut server = Server::start();
     server.kill();
     copy_dir(&fixture, &server.streams_dir()).unwrap();
