@@ -429,6 +429,20 @@ fn delayed_record_is_published_or_taken() -> TestResult {
     Ok(())
 }
 
+/// The batch borrows its values to encode them, and each push then displaces earlier ones.
+#[test]
+fn durable_batch_encodes_the_values_that_it_then_moves() -> TestResult {
+    let simulator = Simulator::open(0, storage(), BrokerConfig::new())?;
+    let config = config(2).durable().retention(RetentionPolicy::Recent);
+    let topic = simulator.broker().create_topic("t", config)?;
+
+    topic.publish_batch(&mut (0..7).map(Box::new).collect())?;
+
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    assert_eq!(consume(&mut consumer), [0, 1, 2, 3, 4, 5, 6]);
+    Ok(())
+}
+
 #[test]
 fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
     let simulator = Simulator::open(0, storage(), BrokerConfig::new())?;

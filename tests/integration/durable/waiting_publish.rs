@@ -873,7 +873,7 @@ mod kill {
     /// Separates the reports from the output of the test harness.
     const PREFIX: &str = "published: ";
 
-    /// Who publishes in a child. Each publisher has a thread, and its values count up.
+    /// The publishers of a child process. Each has a thread, and its values count up.
     #[derive(Clone, Copy, Serialize, Deserialize)]
     enum Publishers {
         /// One for each form, on a topic of its own.
