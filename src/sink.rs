@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 use futures_util::sink::Sink;
 
+use crate::backend_kind::BackendKind;
 use crate::broker::topic::Topic;
 use crate::broker::topic::producer::Producer;
 use crate::error::{ConfirmError, Error, PublishError, PublishErrorKind};
@@ -83,12 +84,12 @@ impl<T: Send + Sync + 'static> Handle<T> {
     }
 
     #[inline]
-    fn has_storage(&self) -> bool {
+    fn backend(&self) -> BackendKind {
         match self {
-            Self::Topic(topic) => topic.state().topic.has_storage(),
-            Self::Producer(producer) => producer.topic().state().topic.has_storage(),
+            Self::Topic(topic) => topic.state().topic.backend,
+            Self::Producer(producer) => producer.topic().state().topic.backend,
             #[cfg(feature = "jetstream")]
-            Self::Remote(_) => true,
+            Self::Remote(_) => BackendKind::JetStream,
         }
     }
 
@@ -155,7 +156,7 @@ impl<T: Send + Sync + 'static> Sink<T> for PublishSink<T> {
     fn start_send(self: Pin<&mut Self>, value: T) -> Result<(), Self::Error> {
         let this = self.get_mut();
         let handle = this.handle.as_mut().expect("the sink is not ready");
-        this.needs_flush = handle.has_storage();
+        this.needs_flush = handle.backend() != BackendKind::Memory;
 
         let Err(error) = handle.try_publish(value) else {
             return Ok(());

@@ -51,7 +51,8 @@ mod text;
 mod transcode;
 mod views;
 
-pub use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+pub use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
+pub use crate::backend_kind::BackendKind;
 pub use crate::policy::seek_plan::{PartitionSeek, SeekPlan};
 pub use handle::Admin;
 pub use payload::Payload;

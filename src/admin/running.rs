@@ -115,7 +115,7 @@ fn group_names(topic: &TopicState) -> Vec<Arc<str>> {
 
 /// Waits until the changes to a group are on disk, if a durable topic stores it.
 fn store_changes(group: &UntypedGroup) -> Result<(), Error> {
-    if !group.inner.settings.is_stored() {
+    if !group.inner.settings.is_on_disk() {
         return Ok(());
     }
 
@@ -252,7 +252,7 @@ impl Target for Running {
         let handle = self.find_group(name)?;
         let group = &handle.inner;
 
-        if !group.settings.is_stored() {
+        if !group.settings.is_on_disk() {
             group.set_paused(paused);
             return Ok(());
         }

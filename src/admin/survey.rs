@@ -12,7 +12,7 @@ use super::views::{
     GroupDescription, GroupSummary, Health, PartitionDescription, StallCause, TopicDescription,
     TopicSummary,
 };
-use crate::backend::catalog::BackendKind;
+use crate::backend_kind::BackendKind;
 use crate::broker::context::Context;
 use crate::broker::registry::Registry;
 use crate::broker::topic::TopicState;
@@ -101,14 +101,7 @@ impl<'a> Survey<'a> {
         let on_server = self.server.retained(&topic.topic.name);
         let partitions = on_server.unwrap_or_else(|| retained_offsets(entry));
 
-        let backend = if topic.backend.is_remote() {
-            BackendKind::JetStream
-        } else if topic.topic.has_storage() {
-            BackendKind::Disk
-        } else {
-            BackendKind::Memory
-        };
-
+        let backend = topic.topic.backend;
         let summary = TopicSummary {
             name: topic.topic.name.to_string(),
             backend,
@@ -229,7 +222,7 @@ impl<'a> Survey<'a> {
             time: self.now,
             summary,
             order: group.settings.window.order,
-            stores_pause: group.settings.is_stored(),
+            stores_pause: group.settings.is_on_disk(),
             has_filter: group.settings.window.has_filter,
             members: stats.members,
             partitions,

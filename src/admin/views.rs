@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::payload::Payload;
-use crate::backend::catalog::BackendKind;
+use crate::backend_kind::BackendKind;
 use crate::dead_letter::DeadLetterId;
 use crate::error::StorageErrorKind;
 use crate::policy::DeliveryOrder;

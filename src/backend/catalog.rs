@@ -4,36 +4,13 @@
     allow(unreachable_pub, reason = "`admin` exports them")
 )]
 
-use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backend_kind::BackendKind;
 use crate::policy::{DeliveryOrder, Overflow};
-
-/// Where a topic keeps its records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum BackendKind {
-    /// In its rings only.
-    Memory,
-    /// In the broker's directory.
-    Disk,
-    /// On a NATS server.
-    JetStream,
-}
-
-impl fmt::Display for BackendKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-            Self::JetStream => "JetStream",
-        })
-    }
-}
 
 /// A topic as a directory or a server has stored it, whether or not a program has declared it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

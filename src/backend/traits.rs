@@ -16,6 +16,7 @@ use super::delay_store::DelayStore;
 use super::inspection::Inspect;
 use super::operation::{BoxFuture, Operation, ready};
 use super::redrive::redrive_local;
+use crate::backend_kind::BackendKind;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::{Error, StorageError};
 use crate::executor::mode::Waits;
@@ -122,10 +123,8 @@ impl Backlog {
 pub(crate) trait TopicBackend: Any + Send + Sync {
     // What the backend can do.
 
-    /// Returns `true` if other processes share the topic. It then has no logs of its own, and each
-    /// group has logs with the records that this process has fetched for it.
-    fn is_remote(&self) -> bool {
-        false
+    fn kind(&self) -> BackendKind {
+        BackendKind::Memory
     }
 
     /// Rejects a setting or a call that the backend does not support.
@@ -247,7 +246,7 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
     /// Each stage in the slice comes after its upstream groups.
     ///
-    /// The slice has only [stored](crate::group::GroupSettings::is_stored) groups. The backend must
+    /// The slice has only [stored](crate::group::GroupSettings::is_on_disk) groups. The backend must
     /// call [`GroupState::end_erasing`] for each one that it has erased.
     fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
         ready(Ok(()))

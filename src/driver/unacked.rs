@@ -1,6 +1,7 @@
 //! Reading the records that a group has not settled, without delivering them.
 
 use super::record::Record;
+use crate::backend_kind::BackendKind;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
 use crate::delivery::source::UpstreamState;
@@ -73,7 +74,9 @@ fn readable_end(view: PartitionView<'_>) -> u64 {
 
     match log.external() {
         // The records beyond the high watermark have not been fetched from the server.
-        Some(external) if log.is_remote() => end.min(external.high_watermark.offset()),
+        Some(external) if external.backend == BackendKind::JetStream => {
+            end.min(external.high_watermark.offset())
+        }
         _ => end,
     }
 }

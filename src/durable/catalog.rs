@@ -10,7 +10,8 @@ use super::format::{
     count_ids, parse,
 };
 use super::store::Store;
-use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
+use crate::backend_kind::BackendKind;
 use crate::error::StorageError;
 
 /// The topics of a store.

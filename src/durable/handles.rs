@@ -8,6 +8,7 @@ use super::config::StorageConfig;
 #[cfg(not(ringlog_loom))]
 use super::storage::Storage;
 use super::writer;
+use crate::backend_kind::BackendKind;
 use crate::broker::handle::Broker;
 use crate::broker::topic::Topic;
 use crate::config::BrokerConfig;
@@ -246,7 +247,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     fn require_durable(&self) -> Result<(), Error> {
-        if self.state().topic.has_storage() {
+        if self.state().topic.backend != BackendKind::Memory {
             return Ok(());
         }
 

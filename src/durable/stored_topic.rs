@@ -19,6 +19,7 @@ use super::storage::{Request, Storage, Ticket, TopicRemoval};
 use super::topic::TopicWriter;
 use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{AnyCodec, NewGroup, NewTopic, TopicHost};
+use crate::backend_kind::BackendKind;
 use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::group::{RestoredGroup, StoredSettings, TopicLogs};
 use crate::log::{Epochs, ExternalLog};
@@ -112,7 +113,13 @@ impl StoredTopic {
             codec: self.codec.clone(),
         };
 
-        let mut log = ExternalLog::new(Box::new(records), start, row.end, capacity);
+        let mut log = ExternalLog::new(
+            BackendKind::Disk,
+            Box::new(records),
+            start,
+            row.end,
+            capacity,
+        );
         log.epochs = self.read_epochs(partition)?;
         log.epochs.push(row.end, self.epoch);
         Ok(log)

@@ -7,6 +7,7 @@ use std::cell::Cell;
 
 use super::offset_store::load_offset;
 use super::topic::TopicLogs;
+use crate::backend_kind::BackendKind;
 use crate::error::Error;
 use crate::log::Log;
 use crate::policy::StartAt;
@@ -31,7 +32,7 @@ pub(super) fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
 pub(super) fn needs_io(target: StartAt, topic: &TopicLogs) -> bool {
     match target {
         StartAt::Committed => true,
-        StartAt::Time(_) => topic.has_storage(),
+        StartAt::Time(_) => topic.backend != BackendKind::Memory,
         _ => false,
     }
 }
@@ -56,7 +57,9 @@ pub(super) fn prepare_target(
             Err(Error::invalid("start", reason))
         }
         // This search reads from disk and can fail, so it cannot run while the log is retained.
-        StartAt::Time(time) if topic.has_storage() => Ok(StartAt::Offset(log.find_time(time)?)),
+        StartAt::Time(time) if topic.backend != BackendKind::Memory => {
+            Ok(StartAt::Offset(log.find_time(time)?))
+        }
         StartAt::Committed => {
             let Some(store) = store else {
                 let reason = "`StartAt::Committed` needs an offset store";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::backend_kind::BackendKind;
 use crate::log::Log;
 use crate::position::Position;
 use crate::sync::unwind::FirstPanic;
@@ -12,6 +13,9 @@ use crate::trace::Tracer;
 pub(crate) struct TopicLogs {
     pub(crate) name: Arc<str>,
     pub(crate) log_id: u64,
+    pub(crate) backend: BackendKind,
+    /// A remote topic has none. Each of its groups has logs of its own, with the records that this
+    /// process has fetched for it.
     pub(crate) logs: Arc<[Arc<Log>]>,
     /// The weight of each partition, or nothing if the topic has no priorities.
     pub(crate) priority_weights: Box<[u32]>,
@@ -23,12 +27,6 @@ pub(crate) struct TopicLogs {
 }
 
 impl TopicLogs {
-    /// Returns `true` if the records are kept outside the process, on disk or on a server.
-    pub(crate) fn has_storage(&self) -> bool {
-        // A remote topic has no logs. Each of its groups has its own.
-        self.logs.first().is_none_or(|log| log.external().is_some())
-    }
-
     pub(crate) fn has_priorities(&self) -> bool {
         !self.priority_weights.is_empty()
     }

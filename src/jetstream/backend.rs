@@ -25,6 +25,7 @@ use crate::backend::topic_settings::TopicSettings;
 use crate::backend::{
     AnyCodec, Backend, Backlog, Capability, Extent, NewGroup, NewTopic, TopicBackend,
 };
+use crate::backend_kind::BackendKind;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::error::{Error, StorageError, StorageErrorKind};
 use crate::executor::mode::Waits;
@@ -244,8 +245,8 @@ impl ServerTopic {
 }
 
 impl TopicBackend for ServerTopic {
-    fn is_remote(&self) -> bool {
-        true
+    fn kind(&self) -> BackendKind {
+        BackendKind::JetStream
     }
 
     fn require(&self, capability: Capability) -> Result<(), Error> {
@@ -309,6 +310,7 @@ impl TopicBackend for ServerTopic {
         group.topic = Arc::new(TopicLogs {
             name: group.topic.name.clone(),
             log_id: group.topic.log_id,
+            backend: group.topic.backend,
             logs: logs.into(),
             priority_weights: Box::default(),
             max_age: group.topic.max_age,

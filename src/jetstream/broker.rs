@@ -177,6 +177,7 @@ impl Broker {
         let logs = TopicLogs {
             name: name.into(),
             log_id: server.outbox.streams.log_id(),
+            backend: backend.kind(),
             logs: Arc::new([]),
             priority_weights: Box::default(),
             max_age: backend.max_age(),

@@ -18,6 +18,7 @@ use super::streams::RecordId;
 use crate::backend::AnyCodec;
 use crate::backend::decode::{decode_records, undecodable};
 use crate::backend::group::{PartitionHandle, PartitionState};
+use crate::backend_kind::BackendKind;
 use crate::error::StorageError;
 use crate::group::GroupState;
 use crate::log::{ExternalLog, Log, Read, ReadStored};
@@ -202,8 +203,8 @@ impl Buffer {
             state: Mutex::default(),
         });
 
-        let mut external = ExternalLog::new(Box::new(buffer.clone()), LogStart::default(), 0, 0);
-        external.is_remote = true;
+        let records = Box::new(buffer.clone());
+        let external = ExternalLog::new(BackendKind::JetStream, records, LogStart::default(), 0, 0);
         (buffer, external)
     }
 

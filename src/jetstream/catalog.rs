@@ -10,7 +10,8 @@ use super::partition::Entry;
 use super::server::Server;
 use super::streams::{PartitionStream, read_key};
 use super::{stored_settings, stream_config};
-use crate::backend::catalog::{BackendKind, StoredGroupInfo, StoredTopicInfo};
+use crate::backend::catalog::{StoredGroupInfo, StoredTopicInfo};
+use crate::backend_kind::BackendKind;
 use crate::error::StorageError;
 use crate::group::StoredSettings;
 

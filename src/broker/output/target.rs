@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::graph::OutputEdge;
+use crate::backend_kind::BackendKind;
 use crate::broker::topic::TopicState;
 use crate::error::Error;
 use crate::group::GroupState;
@@ -59,7 +60,7 @@ impl OutputSource<'_> {
             Some(_) => !group.settings.window.drops_records(),
             // A group that falls behind a stored log reads from the storage, until that is full.
             None => {
-                group.partition(0).log().external().is_none() || from.backend.blocks_at_disk_limit()
+                group.topic.backend == BackendKind::Memory || from.backend.blocks_at_disk_limit()
             }
         };
 

@@ -8,6 +8,7 @@ pub(crate) use self::sealed::Sealed;
 use super::handle::Topic;
 #[cfg(feature = "async")]
 use crate::backend::Operation;
+use crate::backend_kind::BackendKind;
 use crate::broker::group::Group;
 use crate::broker::output::target::{OutputSource, OutputTarget};
 use crate::config::GroupConfig;
@@ -191,7 +192,8 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
     ) -> Operation<'a, Group<T>> {
         Box::pin(async move {
             let state = self.state();
-            let needs_io = state.topic.has_storage() || config.settings.store.is_some();
+            let needs_io =
+                state.topic.backend != BackendKind::Memory || config.settings.store.is_some();
             if !needs_io {
                 return self.group(name, config);
             }
@@ -221,7 +223,7 @@ async fn until_safe<T: Send + Sync + 'static>(
     position: Position,
 ) -> Result<Position, ConfirmError<T>> {
     let state = topic.state();
-    if state.topic.has_storage() {
+    if state.topic.backend != BackendKind::Memory {
         let confirmed = state.confirm(position, state.context.waits(mode)).await;
         confirmed.map_err(ConfirmError::Unconfirmed)?;
     }

@@ -77,7 +77,7 @@ impl TopicState {
         attempt: &CreationAttempt,
     ) -> Result<Option<Arc<GroupState>>, Error> {
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
-        let resumes = settings.is_stored() && !self.groups.lock().is_erasing(name);
+        let resumes = settings.is_on_disk() && !self.groups.lock().is_erasing(name);
         let new = self.backend.open_group(NewGroup {
             name: name.into(),
             topic: self.topic.clone(),

@@ -6,6 +6,7 @@ use std::mem::DropGuard;
 use std::sync::Arc;
 
 use super::state::{Shared, State};
+use crate::backend_kind::BackendKind;
 use crate::broker::group::Group;
 use crate::broker::topic::Topic;
 use crate::broker::topic::state::Entry;
@@ -167,7 +168,7 @@ pub(in crate::broker) fn attach<'a>(
     let mut created = Vec::new();
     for (wildcard, entry) in pairs {
         let name = &entry.state.topic.name;
-        if entry.state.backend.is_remote() {
+        if entry.state.topic.backend == BackendKind::JetStream {
             wildcard.check_remote_topic(name, entry.payload_type_id)?;
             continue;
         }

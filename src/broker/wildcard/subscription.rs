@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::attach::Wildcard;
 use super::state::{DeadLetters, Outcome, Shared, State, TopicGroup, WeakGroup};
+use crate::backend_kind::BackendKind;
 use crate::broker::registry::Registry;
 use crate::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::error::Error;
@@ -339,7 +340,10 @@ async fn offload_if_durable<R: Send + 'static>(
     groups: &[TopicGroup],
     call: impl FnOnce(&[TopicGroup]) -> R + Send + 'static,
 ) -> Result<R, Error> {
-    let Some((topic, _)) = groups.iter().find(|(topic, _)| topic.topic.has_storage()) else {
+    let Some((topic, _)) = groups
+        .iter()
+        .find(|(topic, _)| topic.topic.backend != BackendKind::Memory)
+    else {
         return Ok(call(groups));
     };
 

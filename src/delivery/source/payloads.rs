@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::copies::Copies;
 use super::fetched::Fetched;
 use super::stored::StoredRecords;
+use crate::backend_kind::BackendKind;
 use crate::delivery::cursor::Cursor;
 use crate::error::StorageError;
 use crate::log::{Log, expiry};
@@ -39,7 +40,7 @@ impl Source {
     /// Returns the stored records, if reading them needs I/O. A remote topic has fetched its own.
     pub(crate) fn on_disk(&self) -> Option<&Arc<StoredRecords>> {
         match self {
-            Self::Storage(stored) if !stored.external().is_remote => Some(stored),
+            Self::Storage(stored) if stored.external().backend == BackendKind::Disk => Some(stored),
             _ => None,
         }
     }
@@ -80,7 +81,9 @@ impl Source {
     /// and changes nothing.
     pub(crate) fn decode_fetched(&self, offset: u64, reader: &mut Reader) {
         match self {
-            Self::Storage(stored) if stored.external().is_remote => stored.peek(offset, reader),
+            Self::Storage(stored) if stored.external().backend == BackendKind::JetStream => {
+                stored.peek(offset, reader)
+            }
             _ => {}
         }
     }

@@ -19,6 +19,7 @@ use std::task::Waker;
 
 use super::index::FailedRecord;
 use super::queue::SettledRedrive;
+use crate::backend_kind::BackendKind;
 use crate::dead_letter::{AnyDeadLetter, DeadLetterId};
 use crate::delivery::progress::Progress;
 use crate::delivery::source::{KeyHashes, Redriven};
@@ -155,7 +156,7 @@ impl GroupState {
 
     /// Returns `false` if a server has the dead letters, and the queue only those on their way there.
     pub(super) fn owns_dead_letters(&self) -> bool {
-        !self.partition(0).log().is_remote()
+        self.topic.backend != BackendKind::JetStream
     }
 
     /// Returns the number of redriven records that are not settled again yet.

@@ -13,7 +13,8 @@ static LIBRARY: LazyLock<Library> = LazyLock::new(Library::read);
 /// Every module may import these, and the plain data.
 const BASE: [&str; 3] = ["sync", "time", "trace"];
 
-const PLAIN_DATA: [&str; 7] = [
+const PLAIN_DATA: [&str; 8] = [
+    "backend_kind",
     "position",
     "error",
     "dead_letter",
@@ -27,6 +28,7 @@ const PLAIN_DATA: [&str; 7] = [
 const LAYERS: &[(&str, &[&str])] = &[
     ("sync", &[]),
     ("time", &[]),
+    ("backend_kind", &[]),
     ("position", &[]),
     ("error", &[]),
     ("dead_letter", &[]),
