@@ -25,8 +25,6 @@ mod any_codec;
 #[cfg(any(feature = "admin", feature = "durable", feature = "jetstream"))]
 pub(crate) mod catalog;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
-pub(crate) mod codec;
-#[cfg(any(feature = "durable", feature = "jetstream"))]
 pub(crate) mod dead_letter;
 #[cfg(any(feature = "durable", feature = "jetstream"))]
 pub(crate) mod decode;

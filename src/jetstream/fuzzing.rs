@@ -11,8 +11,8 @@ use super::permissions::PublishPermissions;
 use super::sessions::{Observations, Sessions};
 use super::stored_message::StoredMessage;
 use super::{checkpoint, dead_letters, stream_config};
-use crate::backend::codec::{Json, erase};
 use crate::backend::dead_letter::decode_dead_letter;
+use crate::codec::{Json, erase};
 use crate::message::Message;
 use crate::time::Timestamp;
 

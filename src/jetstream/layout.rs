@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::headers::{self, Headers};
 use crate::backend::AnyCodec;
-use crate::backend::codec::{Codec, CodecError, erase};
+use crate::codec::{Codec, CodecError, erase};
 use crate::message::envelope::{self, Envelope};
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;

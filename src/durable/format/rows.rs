@@ -6,8 +6,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::backend::Declaration;
-use crate::backend::codec::describe_postcard_error;
 use crate::backend::topic_settings::{TopicSettings, mismatch};
+use crate::codec::describe_postcard_error;
 use crate::error::{StorageError, StorageErrorKind};
 use crate::group::StoredSettings;
 use crate::policy::RetentionPolicy;

@@ -57,10 +57,11 @@ const LAYERS: &[(&str, &[&str])] = &[
             "ring", "wait", "log", "delivery", "executor", "group", "driver",
         ],
     ),
+    ("codec", &["ring", "log", "backend"]),
     (
         "config",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "backend",
+            "ring", "wait", "log", "delivery", "executor", "group", "backend", "codec",
         ],
     ),
     (
@@ -76,13 +77,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "durable",
         &[
-            "ring", "wait", "log", "executor", "group", "backend", "config", "broker",
+            "ring", "wait", "log", "executor", "group", "backend", "codec", "config", "broker",
         ],
     ),
     (
         "jetstream",
         &[
-            "ring", "wait", "log", "executor", "group", "backend", "config", "broker",
+            "ring", "wait", "log", "executor", "group", "backend", "codec", "config", "broker",
         ],
     ),
     ("sink", &["executor", "broker", "jetstream"]),

@@ -7,9 +7,7 @@
 //! does not matter.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::mem::ManuallyDrop;
 
 use serde::Serialize;
 use serde::ser::{self, Serializer};
@@ -17,40 +15,7 @@ use serde::ser::{self, Serializer};
 type Name = &'static str;
 
 /// The outline refuses nothing itself. This is the error of a `Serialize` implementation.
-type Error = serde::de::value::Error;
-
-thread_local! {
-    /// The outline that [`capture`] is waiting for, which `Codec::encode` has no way to return. The
-    /// variable has no destructor, so the destructor of another one can still publish.
-    static CAPTURED: RefCell<ManuallyDrop<Option<Outline>>> =
-        const { RefCell::new(ManuallyDrop::new(None)) };
-}
-
-fn replace_captured(outline: Option<Outline>) -> Option<Outline> {
-    ManuallyDrop::into_inner(CAPTURED.replace(ManuallyDrop::new(outline)))
-}
-
-/// Calls `encode`, which must not panic, and returns the outline of what it has passed to [`trace`].
-pub(super) fn capture<E>(encode: impl FnOnce() -> Result<(), E>) -> Result<Outline, E> {
-    let outer = replace_captured(Some(Outline::default()));
-    let result = encode();
-    let outline = replace_captured(outer);
-
-    result.map(|()| outline.unwrap_or_default())
-}
-
-/// Adds `value` to the outline that is being captured, if there is one. The caller must have
-/// checked the depth of the value.
-pub(super) fn trace(value: &impl Serialize) -> Result<(), Error> {
-    if CAPTURED.with_borrow(|outline| outline.is_none()) {
-        return Ok(());
-    }
-
-    let mut outline = replace_captured(None).unwrap_or_default();
-    let result = value.serialize(&mut outline);
-    replace_captured(Some(outline));
-    result
-}
+pub(super) type Error = serde::de::value::Error;
 
 /// What a value has at one place, such as in the field `id` of all the elements of a list.
 #[derive(Default)]

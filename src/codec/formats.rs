@@ -9,7 +9,7 @@ use serde::{Deserializer, Serialize};
 
 use super::deserializer::deserialize;
 use super::interface::{Codec, CodecError};
-use super::outline;
+use super::observation;
 use super::serializer::{Checked, Limits};
 
 /// Bytes that follow a value show that they were not written for its type.
@@ -74,7 +74,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for MessagePack {
             .with_human_readable();
 
         Checked(value, Limits::DEFAULT).serialize(&mut serializer)?;
-        Ok(outline::trace(value)?)
+        Ok(observation::trace(value)?)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
@@ -118,7 +118,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         serde_json::to_writer(buffer, &Checked(value, Limits::FINITE_FLOATS))?;
-        Ok(outline::trace(value)?)
+        Ok(observation::trace(value)?)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {

@@ -5,9 +5,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use super::interface::{Codec, CodecError};
-use super::outline;
-use super::signs::{Signs, observe};
-use crate::backend::any_codec::AnyCodec;
+use super::observation::{outline_of, signs_of};
+use super::signs::Signs;
+use crate::backend::AnyCodec;
 use crate::log::Pending;
 use crate::ring::{CopiedRecords, Reader, Ring};
 use crate::sync::unwind;
@@ -48,9 +48,9 @@ fn call<R>(codec: impl FnOnce() -> Result<R, CodecError>) -> Result<R, String> {
 
 /// Fails if the decoded `copy` of `value` has other types or fields.
 fn compare_outlines(codec: &dyn AnyCodec, value: &dyn Any, copy: &dyn Any) -> Result<(), String> {
-    let outline_of = |value| outline::capture(|| codec.encode(value, &mut Vec::new()));
+    let outline = |value| outline_of(|| codec.encode(value, &mut Vec::new()));
 
-    outline_of(value)?.compare(&outline_of(copy)?)
+    outline(value)?.compare(&outline(copy)?)
 }
 
 impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
@@ -81,8 +81,8 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
     }
 
     fn encode_new(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
-        let written = observe(|| self.encode(value, buffer))?;
-        let read = observe(|| self.verify(buffer))?;
+        let written = signs_of(|| self.encode(value, buffer))?;
+        let read = signs_of(|| self.verify(buffer))?;
 
         if written == Signs::NONE && !read.may_be_buffered {
             return Ok(());
@@ -91,7 +91,8 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         // The destructor of the copy is user code too.
         call(|| {
             let copy = self.decode(buffer)?;
-            let rewritten = observe(|| self.encode(&*copy, &mut Vec::with_capacity(buffer.len())))?;
+            let rewritten =
+                signs_of(|| self.encode(&*copy, &mut Vec::with_capacity(buffer.len())))?;
 
             // A copy also omits fewer fields if it lacks a part that is not meant to be read.
             let omits_fewer = rewritten.omitted_fields < written.omitted_fields;

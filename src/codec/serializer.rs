@@ -2,7 +2,7 @@
 
 use serde::ser::{self, Error, Serialize, Serializer};
 
-use super::signs;
+use super::observation::note;
 
 /// The most levels in a value that is encoded. A level can count twice when it is decoded, and
 /// serde_json decodes at most 127.
@@ -46,7 +46,7 @@ impl Limits {
 
     fn note_variant(self, index: u32) {
         if self.is_positional {
-            signs::note_variant_index(index);
+            note(|signs| signs.variant_indices = signs.variant_indices.wrapping_add(index.into()));
         }
     }
 
@@ -58,7 +58,7 @@ impl Limits {
             )));
         }
 
-        signs::note_omitted_field();
+        note(|signs| signs.omitted_fields += 1);
         Ok(())
     }
 
@@ -108,7 +108,7 @@ macro_rules! forward_nulls {
     ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
         fn $method(self, $($argument: $type),*) -> Result<S::Ok, S::Error> {
             if self.1.is_in_some {
-                signs::note_nested_null();
+                note(|signs| signs.nested_nulls += 1);
             }
             self.0.$method($($argument),*)
         }
@@ -202,7 +202,7 @@ impl<S: Serializer> Serializer for Checked<S> {
         // This is how serde writes a struct with a flattened field. If that field is `None`, the
         // deserializer has nothing to buffer, but the field can still come back as `Some`.
         if len.is_none() {
-            signs::note_buffering();
+            note(|signs| signs.may_be_buffered = true);
         }
 
         let limits = self.1.descend()?;
@@ -254,7 +254,7 @@ impl<S: Serializer> Serializer for Checked<S> {
 
     fn serialize_str(self, value: &str) -> Result<S::Ok, S::Error> {
         if self.1.is_raw_json_in_some && value == "null" {
-            signs::note_nested_null();
+            note(|signs| signs.nested_nulls += 1);
         }
         self.0.serialize_str(value)
     }

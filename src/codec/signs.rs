@@ -2,13 +2,6 @@
 //!
 //! Most values show none of these signs, and their publish needs no comparison with a decoded copy.
 
-use std::cell::Cell;
-
-thread_local! {
-    /// A `Codec` has no way to return these.
-    static SEEN: Cell<Signs> = const { Cell::new(Signs::NONE) };
-}
-
 /// What the serializer and the deserializer have seen of a value.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Signs {
@@ -17,12 +10,12 @@ pub(super) struct Signs {
     pub(super) may_be_buffered: bool,
     /// MessagePack and JSON write `Some(None)` and `Some(())` as the same null as `None`. Whether
     /// such a null decodes correctly depends on the payload type, which can omit a field that is `None`.
-    nested_nulls: u64,
+    pub(super) nested_nulls: u64,
     /// The fields that `skip_serializing_if` has omitted. Such a field is read as its default.
     pub(super) omitted_fields: u64,
     /// The sum of the variants' indices, if the format stores those. serde counts a variant with
     /// `skip` when it writes an index but not when it reads one, and so reads a later variant.
-    variant_indices: u64,
+    pub(super) variant_indices: u64,
 }
 
 impl Signs {
@@ -49,35 +42,4 @@ impl Signs {
         }
         Ok(())
     }
-}
-
-/// Calls `convert`, which must not panic, and returns the signs that it has noted.
-pub(super) fn observe<E>(convert: impl FnOnce() -> Result<(), E>) -> Result<Signs, E> {
-    let outer = SEEN.replace(Signs::NONE);
-    let result = convert();
-    let seen = SEEN.replace(outer);
-
-    result.map(|()| seen)
-}
-
-fn note(change: impl FnOnce(&mut Signs)) {
-    let mut seen = SEEN.get();
-    change(&mut seen);
-    SEEN.set(seen);
-}
-
-pub(super) fn note_buffering() {
-    note(|seen| seen.may_be_buffered = true);
-}
-
-pub(super) fn note_nested_null() {
-    note(|seen| seen.nested_nulls += 1);
-}
-
-pub(super) fn note_omitted_field() {
-    note(|seen| seen.omitted_fields += 1);
-}
-
-pub(super) fn note_variant_index(index: u32) {
-    note(|seen| seen.variant_indices = seen.variant_indices.wrapping_add(index.into()));
 }

@@ -7,8 +7,8 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
+use super::observation::note;
 use super::serializer::MAX_DEPTH;
-use super::signs;
 
 /// Decodes a value. Everything that the serializer accepts is within the limit: a variant is one
 /// level there, and at most two here.
@@ -79,7 +79,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<D> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        signs::note_buffering();
+        note(|signs| signs.may_be_buffered = true);
         self.0.deserialize_any(Limited(visitor, self.1))
     }
 
