@@ -48,7 +48,7 @@ impl GroupState {
 
         // Publishers wait for a halted group only while it is paused.
         if self.settings.window.halts_on_failure {
-            self.topic.wake_commit_waiters();
+            self.topic.fence_and_wake_commit_waiters();
         }
     }
 }

@@ -76,9 +76,9 @@ impl TopicLogs {
 
     /// Wakes the commit waiters of every partition. Those do not include a stage that waits for one
     /// upstream group.
-    pub(crate) fn wake_commit_waiters(&self) {
+    pub(crate) fn fence_and_wake_commit_waiters(&self) {
         for log in self.logs.iter() {
-            log.wake_commit_waiters();
+            log.fence_and_wake_commit_waiters();
         }
     }
 }

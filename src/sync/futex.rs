@@ -11,14 +11,18 @@
 //!
 //! Neither call orders other memory accesses. The caller does that through the atomic value.
 
-#[cfg(all(target_os = "linux", not(any(ringlog_loom, miri))))]
-pub(crate) use linux::Futex;
-#[cfg(ringlog_loom)]
-pub(crate) use model::Futex;
-#[cfg(all(any(not(target_os = "linux"), miri), not(ringlog_loom)))]
-pub(crate) use portable::Futex;
-#[cfg(ringlog_loom)]
-pub use portable::Futex as PortableFutex;
+cfg_select! {
+    ringlog_loom => {
+        pub(crate) use model::Futex;
+        pub use portable::Futex as PortableFutex;
+    }
+    all(target_os = "linux", not(miri)) => {
+        pub(crate) use linux::Futex;
+    }
+    _ => {
+        pub(crate) use portable::Futex;
+    }
+}
 
 // Under Miri, rustix calls the variadic `syscall` of libc with a pointer type that Miri rejects.
 #[cfg(all(target_os = "linux", not(any(ringlog_loom, miri))))]

@@ -101,7 +101,7 @@ impl<'a> PartitionHandle<'a> {
         });
 
         // A close may now have nothing left to wait for.
-        self.view.log().wake_commit_waiters();
+        self.view.log().fence_and_wake_commit_waiters();
     }
 
     /// Makes the group withhold all records below `end` from its stages, as one range.

@@ -151,7 +151,7 @@ impl StoredRecords {
         self.state.lock().unreadable.insert(offset, error);
 
         // A drain or a close must stop waiting for the group.
-        self.log.wake_commit_waiters();
+        self.log.fence_and_wake_commit_waiters();
     }
 
     /// Returns `true` if the caller may start a job that loads, because none is running. That job

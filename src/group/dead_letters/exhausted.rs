@@ -131,7 +131,7 @@ impl GroupState {
         }
 
         // A close or a later stage may now have nothing left to wait for.
-        self.topic.wake_commit_waiters();
+        self.topic.fence_and_wake_commit_waiters();
     }
 
     /// Builds and stores one dead letter, unless the record has been fenced meanwhile.

@@ -205,7 +205,7 @@ impl PartitionView<'_> {
 
     /// Wakes the drains and the storage, because the end of a redrive moves no offset.
     pub(in crate::group) fn after_redrive(self) {
-        self.log().wake_commit_waiters();
+        self.log().fence_and_wake_commit_waiters();
     }
 
     /// Returns the dead letters on a server whose records have been settled again since the last
