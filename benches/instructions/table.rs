@@ -5,7 +5,7 @@
 //! case gets cheaper, so compare both counts with the earlier ones before you take that for a
 //! regression.
 //!
-//! `docs/benchmarks.md` and `docs/guides/latency.md` publish the results.
+//! `docs/benchmarks.md` publishes the results.
 
 use ringlog::DeliveryOrder::{Key, Partition, Shared};
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
