@@ -167,7 +167,8 @@ fn failed_record_that_is_overwritten_becomes_a_dead_letter_that_fails_the_close(
 
         assert_eq!(
             problems(simulator.broker().close()),
-            "t/display has 1 dead letter, and last failed at offset 0 of partition 0: \
+            "t/display has 1 dead letter (call `GroupConfig::on_dead_letter` if you expect that), \
+             and last failed at offset 0 of partition 0: \
              \"the record was lost before its retry: no screen\""
         );
     }
