@@ -3,9 +3,9 @@
 //! Run it with `cargo fuzz run -s none reference_model -- -len_control=0 -max_total_time=60`.
 #![no_main]
 
-#[path = "../../tests/integration/reference_model/harness.rs"]
+#[path = "../../tests/integration/reference_model/harness/mod.rs"]
 mod harness;
-#[path = "../../tests/integration/reference_model/model.rs"]
+#[path = "../../tests/integration/reference_model/model/mod.rs"]
 mod model;
 #[path = "../../tests/integration/reference_model/scenario.rs"]
 mod scenario;

@@ -5,19 +5,12 @@
 //! handler can also run the scenario's next steps before it returns, so that those steps happen
 //! while its records are in flight. `async_members` does the same for members that are tasks.
 
-#[path = "async_members.rs"]
 mod async_members;
-#[path = "delays.rs"]
 mod delays;
-#[path = "operator.rs"]
 mod operator;
-#[path = "restarts.rs"]
 mod restarts;
-#[path = "routing.rs"]
 mod routing;
-#[path = "stages.rs"]
 mod stages;
-#[path = "waiters.rs"]
 mod waiters;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};

@@ -5,21 +5,13 @@
 //! where the broker applies overflow policies lazily. It uses only the library's plain public data
 //! types.
 
-#[path = "ending.rs"]
 mod ending;
-#[path = "exclusion.rs"]
 mod exclusion;
-#[path = "halts.rs"]
 mod halts;
-#[path = "inherited.rs"]
 mod inherited;
-#[path = "redrives.rs"]
 mod redrives;
-#[path = "retries.rs"]
 mod retries;
-#[path = "storage.rs"]
 mod storage;
-#[path = "timers.rs"]
 mod timers;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
