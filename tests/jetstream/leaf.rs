@@ -1,11 +1,10 @@
 //! Topics on a hub, whose processes connect to a leaf node.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use ringlog::codec::RawBytes;
 use ringlog::error::StorageErrorKind;
-use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::jetstream::RemoteTopic;
 use ringlog::time::Timestamp;
 use ringlog::{
     Broker, Consumer, DeadLetter, DeliveryOrder, Failure, Group, GroupConfig, PublishErrorKind,
@@ -15,22 +14,6 @@ use ringlog::{
 use crate::malformed::{MALFORMED, publish_raw};
 use crate::nats::{self, Server};
 use crate::support::*;
-
-/// Returns the usual server, and the newest one if it is installed. Only the newest one closes a
-/// leaf's link after a message that exceeds `max_payload`.
-pub(crate) fn binaries() -> Vec<PathBuf> {
-    let newest = nats::install_dir().join("new/nats-server");
-    if !newest.exists() {
-        eprintln!("skipped the newest server; `scripts/install-nats --new` provides it on Debian");
-        return vec![nats::binary()];
-    }
-
-    vec![nats::binary(), newest]
-}
-
-pub(crate) fn on_hub(config: JetStreamConfig) -> JetStreamConfig {
-    config.domain("hub").replicas(1)
-}
 
 /// A process whose group retries a record after an hour.
 struct Process {

@@ -214,12 +214,6 @@ impl Service {
     }
 }
 
-fn hourly(order: DeliveryOrder) -> GroupConfig<Event> {
-    GroupConfig::earliest()
-        .order(order)
-        .retry(RetryPolicy::fixed(5, HOUR))
-}
-
 /// The records of the key 0 fail their first attempt.
 fn zero_fails_once(record: &Record<'_, Event>) -> Result<(), Failure> {
     if record.key == 0 && record.attempt() == 1 {

@@ -7,7 +7,6 @@ use ringlog::time::Timestamp;
 use ringlog::{Broker, DeadLetter, Group, StartAt, admin};
 use tokio::time::sleep;
 
-use crate::leaf::{binaries, on_hub};
 use crate::nats::{self, Server};
 use crate::proxy::Proxy;
 use crate::slow_link::{LATENCY, SlowLink};

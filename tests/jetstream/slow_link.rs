@@ -4,9 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::StreamExt;
-use ringlog::{DeliveryOrder, GroupConfig, RetryPolicy};
+use ringlog::DeliveryOrder;
 
-use crate::leaf::{binaries, on_hub};
 use crate::nats::{self, Server};
 use crate::proxy::Proxy;
 use crate::support::*;
@@ -47,12 +46,6 @@ enum ConsumerRequest {
     Fetch,
 }
 
-fn hourly() -> GroupConfig<Event> {
-    GroupConfig::earliest()
-        .order(DeliveryOrder::Shared)
-        .retry(RetryPolicy::fixed(5, Duration::from_secs(3600)))
-}
-
 /// Lets a process on the hub fail the last record of every `distance`, and then close.
 async fn leave_retries(hub: &Server, count: u64, distance: u64) -> TestResult {
     let broker = connect(&hub.url(), settings("first")).await?;
@@ -60,7 +53,10 @@ async fn leave_retries(hub: &Server, count: u64, distance: u64) -> TestResult {
     let admin = Admin::connect(hub).await?;
     admin.fill("ringlog.t.0", 0..count * distance).await?;
 
-    let mut consumer = topic.group_async("g", hourly()).await?.consumer("m")?;
+    let mut consumer = topic
+        .group_async("g", hourly(DeliveryOrder::Shared))
+        .await?
+        .consumer("m")?;
     for _ in 0..count {
         consume(&mut consumer, distance as usize - 1).await?;
         receive(&mut consumer).await?.1.nack("later")?;
@@ -81,7 +77,9 @@ async fn take_over(link: &SlowLink, count: u64, distance: u64) -> TestResult<Vec
 
     let broker = connect(&link.leaf.url(), on_hub(settings("second"))).await?;
     let topic = open(&broker, keyed(1)).await?;
-    let group = topic.group_async("g", hourly()).await?;
+    let group = topic
+        .group_async("g", hourly(DeliveryOrder::Shared))
+        .await?;
 
     // The leaf also sends the client's requests back to it.
     let client = topic.client();

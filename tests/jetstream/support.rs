@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::{self, stream};
@@ -14,13 +15,13 @@ use ringlog::error::StorageErrorKind;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::stats::RedriveReport;
 use ringlog::{
-    Broker, CloseError, CloseReport, Consumer, DeadLetter, Error, Group, GroupConfig, Position,
-    Receipt,
+    Broker, CloseError, CloseReport, Consumer, DeadLetter, DeliveryOrder, Error, Group,
+    GroupConfig, Position, Receipt, RetryPolicy,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::nats::Server;
+use crate::nats::{self, Server};
 
 pub(crate) type TestResult<T = ()> = anyhow::Result<T>;
 
@@ -96,6 +97,13 @@ pub(crate) fn keyed_and_waiting(partitions: u32) -> TopicConfig<Event> {
         .block_when_full(WATCHDOG)
 }
 
+/// Returns the settings of a group that retries a failed record after an hour.
+pub(crate) fn hourly(order: DeliveryOrder) -> GroupConfig<Event> {
+    GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::fixed(5, Duration::from_hours(1)))
+}
+
 /// Polls `condition` until it is true.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
@@ -145,6 +153,22 @@ pub(crate) fn short_timeouts(name: &str) -> JetStreamConfig {
         .connect_options(connect_options())
         .process_name(name)
         .session_timeout(SHORT_SESSION)
+}
+
+/// Returns the usual server, and the newest one if it is installed. Only the newest one closes a
+/// leaf's link after a message that exceeds `max_payload`.
+pub(crate) fn binaries() -> Vec<PathBuf> {
+    let newest = nats::install_dir().join("new/nats-server");
+    if !newest.exists() {
+        eprintln!("skipped the newest server; `scripts/install-nats --new` provides it on Debian");
+        return vec![nats::binary()];
+    }
+
+    vec![nats::binary(), newest]
+}
+
+pub(crate) fn on_hub(config: JetStreamConfig) -> JetStreamConfig {
+    config.domain("hub").replicas(1)
 }
 
 /// Repeats a step of a test's setup while it times out, as it can on a loaded machine if the test

@@ -3,16 +3,11 @@
 //! It then answers "no message found", although its counts and bounds still include the message.
 //! These tests get the same answers by sending the requests for messages to an empty stream.
 
-use std::time::Duration;
-
 use async_nats::jetstream::stream::Config;
 use ringlog::error::StorageErrorKind::Unreachable;
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::time::Timestamp;
-use ringlog::{
-    Broker, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, GroupConfig,
-    RetryPolicy, StartAt,
-};
+use ringlog::{Broker, DeadLetter, DeadLetterId, DeliveryOrder, Error, Failure, Group, StartAt};
 
 use crate::nats::Server;
 use crate::proxy::Proxy;
@@ -62,7 +57,10 @@ impl Process {
     async fn fail_events(&self, group: &str, failure: fn() -> Failure) -> TestResult {
         let broker = connect(&self.server.url(), settings("b")).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let mut consumer = topic.group_async(group, hourly()).await?.consumer("m")?;
+        let mut consumer = topic
+            .group_async(group, hourly(DeliveryOrder::Shared))
+            .await?
+            .consumer("m")?;
 
         for _ in 0..3 {
             receive(&mut consumer).await?.1.nack(failure())?;
@@ -76,14 +74,13 @@ impl Process {
     }
 
     async fn group(&self) -> Result<Group<Event>, Error> {
-        retry_timeouts(async || self.topic.group_async("g", hourly()).await).await
+        retry_timeouts(async || {
+            self.topic
+                .group_async("g", hourly(DeliveryOrder::Shared))
+                .await
+        })
+        .await
     }
-}
-
-fn hourly() -> GroupConfig<Event> {
-    GroupConfig::earliest()
-        .order(DeliveryOrder::Shared)
-        .retry(RetryPolicy::fixed(5, Duration::from_secs(3600)))
 }
 
 async fn dead_letter_ids(
@@ -245,7 +242,9 @@ impl Redriving {
 
         Ok(Self {
             group: process.group().await?,
-            operator: topic.group_async("g", hourly()).await?,
+            operator: topic
+                .group_async("g", hourly(DeliveryOrder::Shared))
+                .await?,
             _operator_broker: broker,
             process,
         })
