@@ -1,5 +1,6 @@
 //! The server as a [`Backend`]. Each operation on a group is a task that its [`Coordinator`] runs.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -170,6 +171,13 @@ pub(crate) struct ServerTopic {
     #[cfg(feature = "admin")]
     inspector: Inspector,
     coordinators: Mutex<HashMap<Arc<str>, Arc<Coordinator>>>,
+}
+
+/// Returns the backend of a topic if that is a server.
+pub(super) fn as_server_topic(backend: &Arc<dyn TopicBackend>) -> Option<Arc<ServerTopic>> {
+    let backend: Arc<dyn Any + Send + Sync> = backend.clone();
+
+    backend.downcast().ok()
 }
 
 impl ServerTopic {

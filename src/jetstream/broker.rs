@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use async_nats::ToServerAddrs;
 
-use super::backend::unsupported;
+use super::backend::{as_server_topic, unsupported};
 use super::config::JetStreamConfig;
 use super::connection::Connection;
-use super::handles::{RemoteTopic, as_server_topic, validate_remote_name};
+use super::handles::RemoteTopic;
 use super::layout::Layout;
+use super::stream_config::validate_remote_name;
 use crate::backend::Backend;
 use crate::broker::handle::Broker;
 use crate::broker::topic::TopicState;

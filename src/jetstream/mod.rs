@@ -50,8 +50,15 @@
 //! or a process that can decode it takes over.
 //! Records that the server's retention has removed are reported as a [gap](crate::Record::gap).
 
-// `broker` has the methods of `Broker`, and `handles` has the public handle. The other modules do not
-// know the payload type.
+// Only these files know the payload type:
+//
+// | File | Job |
+// |---|---|
+// | `broker` | The methods of `Broker` |
+// | `handles` | `RemoteTopic` and its public methods |
+// | `topic` | What the handles of a topic share, and the declaration of its groups |
+// | `publish` | The steps of a publish |
+// | `owners` | The methods that only a remote `Group` has |
 //
 // Each process has an ordinary group for a remote one. Its logs have
 // no records of their own: members read decoded copies from the `buffer`, as a group that is
@@ -116,8 +123,10 @@ mod inspection;
 mod layout;
 mod listing;
 mod outbox;
+mod owners;
 mod partition;
 mod permissions;
+mod publish;
 mod redrive;
 mod requests;
 mod server;
@@ -132,6 +141,7 @@ mod subject_state;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod topic;
 
 pub use config::JetStreamConfig;
 #[cfg(feature = "testing")]

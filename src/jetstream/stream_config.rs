@@ -8,8 +8,8 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy};
 
 use super::tasks::unique_id;
 use crate::backend::topic_settings::TopicSettings;
-use crate::error::StorageError;
 use crate::error::storage::StorageErrorKind as Kind;
+use crate::error::{Error, StorageError};
 use crate::position::MAX_PARTITIONS;
 
 /// In the metadata of a partition's stream, a random id that distinguishes the stream from an
@@ -21,6 +21,17 @@ const SCHEMA: &str = "ringlog.schema";
 const SCHEMA_VERSION: &str = "ringlog.schema_version";
 
 const NO_LIMIT: i64 = -1;
+
+/// Checks a name that becomes part of subjects and of the names of streams.
+pub(super) fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let is_valid = (1..=128).contains(&name.len()) && name.chars().all(is_allowed);
+    Error::require(
+        is_valid,
+        field,
+        &format!("`{name}` must be 1 to 128 ASCII letters, digits, `-` or `_`"),
+    )
+}
 
 pub(super) fn partition_name(topic: &str, partition: u32) -> String {
     format!("ringlog_{topic}_{partition}")
