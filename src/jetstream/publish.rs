@@ -12,15 +12,15 @@ use super::handles::RemoteTopic;
 use super::outbox::{Confirmation, NotAccepted, OutgoingRecord};
 use super::topic::TopicInner;
 use crate::backend::TopicBackend;
-use crate::broker::output::commit_order::commit_follows_record;
 use crate::broker::output::graph::shutdown_tokens;
+use crate::broker::publish::caller::PublishCaller;
 use crate::error::refusal::{Backpressure, Closed};
 use crate::error::{
     PublishError, PublishErrorKind, StorageError, StorageErrorKind, UnconfirmedReason,
 };
 use crate::executor::mode::{Mode, Waits};
+use crate::group::GroupState;
 use crate::group::current::RunningHandler;
-use crate::group::{BlockedCaller, GroupState};
 use crate::policy::WhenFull;
 use crate::stats::PartitionStatus;
 use crate::sync::unwind;
@@ -40,7 +40,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         value: T,
         timeout: Option<Duration>,
     ) -> Result<Confirmation, PublishError<T>> {
-        let must_confirm = timeout.is_some() && self.must_confirm(mode);
+        let must_confirm = timeout.is_some() && self.caller().must_confirm(mode, commits_to_server);
         let timeout = timeout.unwrap_or_default();
 
         let result = match self.encode(partition, &value) {
@@ -92,19 +92,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         })
     }
 
-    /// Returns `true` if a call that may wait has to do so until the server has its record.
-    fn must_confirm(&self, mode: Mode) -> bool {
-        if self.inner.manual_confirm {
-            return false;
+    fn caller(&self) -> PublishCaller<'_> {
+        PublishCaller {
+            runtime: &self.inner.state.context.runtime,
+            output: self.output.as_deref(),
+            manual_confirm: self.inner.manual_confirm,
         }
-
-        let handler = RunningHandler::of_broker(&self.inner.state.context.runtime);
-        !commit_follows_record(
-            mode,
-            self.output.as_deref(),
-            handler.as_deref(),
-            commits_to_server,
-        )
     }
 
     /// Adds a record to the outbox, and waits until the server has it. A close does not end that wait
@@ -124,7 +117,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let waits = Waits::new(&state.context.runtime, mode, timeout);
         let confirmation = self.push(mode, record, timeout).await?;
 
-        let _caller = self.block_caller(mode);
+        let _caller = self.caller().block_on_storage(mode);
         let waits = waits.for_at_most(self.max_wait()).parked();
 
         match server.connection.tasks.wait(waits, confirmation).await {
@@ -138,20 +131,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 
     /// Returns the topic's limit on one wait. A handler or an output has none.
     fn max_wait(&self) -> Duration {
-        let handler = RunningHandler::of_broker(&self.inner.state.context.runtime);
-        let is_for_a_group = self.output.is_some() || handler.is_some();
-
         match self.inner.server.log.when_full {
-            WhenFull::Block(limit) if !is_for_a_group => limit,
+            WhenFull::Block(limit) if !self.caller().is_for_a_group() => limit,
             _ => Duration::MAX,
         }
-    }
-
-    /// Suspends the leases of the records that the caller is processing.
-    fn block_caller(&self, mode: Mode) -> BlockedCaller {
-        let group = self.output.as_ref().and_then(|edge| edge.group.upgrade());
-
-        BlockedCaller::new(&Backpressure::UNKNOWN_TOPIC, group, mode != Mode::Block)
     }
 
     /// Adds a record to the outbox, and waits for capacity if necessary.
@@ -165,8 +148,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let server = &self.inner.server;
 
         let handler = RunningHandler::of_broker(&context.runtime);
-        let is_for_a_group = self.output.is_some() || handler.is_some();
-        if context.shutdown().is_closing() && !is_for_a_group {
+        if context.shutdown().is_closing() && !self.caller().is_for_a_group() {
             return Err(self.closed());
         }
 
@@ -182,7 +164,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             timeout = Duration::ZERO;
         }
 
-        let _caller = (!timeout.is_zero()).then(|| self.block_caller(mode));
+        let _caller = (!timeout.is_zero()).then(|| self.caller().block_on_storage(mode));
 
         let mut registration = None;
         let try_push = |waker: Option<&Waker>| {
