@@ -6,6 +6,7 @@
 //! them acknowledges, retries or counts a record. Under `cargo test`, each scenario only checks its
 //! results.
 
+mod control;
 mod failures;
 mod peers;
 mod receiving;

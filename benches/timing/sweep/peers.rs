@@ -146,6 +146,15 @@ pub(crate) fn map_of_queues(keys: u64) -> f64 {
     })
 }
 
+/// An item is a copy of a few counters.
+pub(crate) fn counters(_: u64) -> f64 {
+    let counters = Mutex::new(vec![7_u64; 32]);
+
+    repeat(1, || {
+        assert_eq!(black_box(counters.lock().unwrap().clone())[0], 7)
+    })
+}
+
 pub(crate) fn binary_search(count: u64) -> f64 {
     let times = Mutex::new(Vec::from_iter(0..count));
     let mut next = scattered(count);

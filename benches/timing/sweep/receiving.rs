@@ -2,10 +2,11 @@
 
 use std::thread;
 
+use ringlog::config::MemberConfig;
 use ringlog::select::{Select, Selectable};
 use ringlog::{Consumer, DeliveryOrder, GroupConfig, Topic, TopicConfig};
 
-use crate::support::{Adder, Fixture, publish, repeat, room_for, scattered, take};
+use crate::support::{Adder, Fixture, HOUR, publish, repeat, room_for, scattered, take};
 
 pub(crate) fn bytes(len: u64) -> f64 {
     let fixture = Fixture::new();
@@ -44,6 +45,27 @@ pub(crate) fn batches(records: u64) -> f64 {
 
         let batch = consumer.try_recv(records as usize).unwrap();
         assert!(batch.iter().map(|record| *record).eq(0..records));
+        batch.ack().unwrap();
+    })
+}
+
+/// The consumer waits for a full batch, and asks for it after each publish.
+pub(crate) fn linger(records: u64) -> f64 {
+    let fixture = Fixture::new();
+    let (topic, group) =
+        fixture.group(room_for(records), GroupConfig::earliest().halt_on_failure());
+    let member = MemberConfig::new("member").linger(HOUR).tick(HOUR);
+    let mut consumer = group.consumer(member.prefetch(records as usize)).unwrap();
+
+    repeat(records, || {
+        for value in 1..records {
+            topic.publish(value).unwrap();
+            assert!(consumer.try_recv(records as usize).is_err());
+        }
+        topic.publish(records).unwrap();
+
+        let batch = consumer.try_recv(records as usize).unwrap();
+        assert!(batch.iter().map(|record| *record).eq(1..=records));
         batch.ack().unwrap();
     })
 }

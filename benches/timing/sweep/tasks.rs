@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use futures_util::StreamExt;
-use ringlog::{Consumer, GroupConfig, Overflow, TopicConfig};
+use futures_util::{FutureExt, SinkExt, StreamExt};
+use ringlog::{Consumer, DeliveryOrder, GroupConfig, Overflow, TopicConfig};
 use tokio::runtime::Builder;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::{LocalSet, yield_now};
@@ -110,6 +110,36 @@ pub(crate) fn run(records: u64) -> f64 {
     through_topic((records, 1), GroupConfig::latest(), receive_calls)
 }
 
+/// Each of the calls yields once, so that all of them are in use.
+pub(crate) fn concurrent_calls(calls: u64) -> f64 {
+    let config = GroupConfig::latest()
+        .order(DeliveryOrder::Shared)
+        .max_in_flight(calls as usize);
+
+    through_topic((4 * calls, 1), config, move |consumer, sum| async move {
+        let result = consumer.run(calls as usize, |record| {
+            let sum = sum.clone();
+            async move {
+                yield_now().await;
+                sum.add(*record);
+                Ok(())
+            }
+        });
+        result.await.unwrap();
+    })
+}
+
+pub(crate) fn sink(records: u64) -> f64 {
+    let fixture = Fixture::new();
+    let (topic, group) = fixture.group(room_for(records), GroupConfig::latest());
+    let consumer = group.consumer("member").unwrap();
+    let mut sink = topic.into_sink();
+
+    // A sink may yield although it has room.
+    let send = |value| while sink.feed(value).now_or_never().is_none() {};
+    deliver(records, send, vec![consumer], receive_calls)
+}
+
 pub(crate) fn lossy_streams(clients: u64) -> f64 {
     through_topic((1, clients), lossy(), receive_stream)
 }
@@ -142,6 +172,25 @@ pub(crate) fn mpsc(records: u64) -> f64 {
             while let Some(value) = receiver.recv().await {
                 sum.add(value);
             }
+        },
+    )
+}
+
+pub(crate) fn concurrent_mpsc(calls: u64) -> f64 {
+    let (sender, receiver) = mpsc::channel(4 * calls as usize);
+
+    let send = |value| sender.try_send(value).unwrap();
+    deliver(
+        4 * calls,
+        send,
+        vec![receiver],
+        |mut receiver, sum| async move {
+            let values = futures_util::stream::poll_fn(|cx| receiver.poll_recv(cx));
+            let call = async |value| {
+                yield_now().await;
+                sum.add(value);
+            };
+            values.for_each_concurrent(calls as usize, call).await;
         },
     )
 }
