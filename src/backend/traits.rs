@@ -275,9 +275,8 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     fn backlogs<'a>(&'a self, group: &'a GroupState, _: Waits<'a>) -> Operation<'a, Vec<Backlog>> {
         let mut backlogs = Vec::new();
         for partition in group.views() {
-            let stats = partition.stats();
             backlogs.push(Backlog {
-                offsets: stats.committed..stats.committed + stats.lag,
+                offsets: partition.backlog(),
                 settled: RangeSet::new(),
             });
         }

@@ -1,5 +1,7 @@
 //! What a group reports about its progress. Nothing here changes any state.
 
+use std::ops::Range;
+
 use super::MemberId;
 use super::progress::Progress;
 use crate::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
@@ -28,6 +30,11 @@ impl Progress {
             oldest_unacked_age: self.window.oldest_delivery_age(now),
             counters: self.window.counters,
         }
+    }
+
+    /// Returns the offsets from the committed one to the end of the group's records.
+    pub(crate) fn backlog(&self, log_end: u64) -> Range<u64> {
+        self.window.committed()..self.end(log_end)
     }
 
     /// Returns a diagnosis without the member's name, and the id of that member.

@@ -2,6 +2,7 @@
 //!
 //! Each of these first skips what the log has lost, so that it reports no record that is gone.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::state::{GroupState, PartitionView};
@@ -135,6 +136,13 @@ impl PartitionView<'_> {
         let now = self.group.runtime().clock.now();
 
         self.cursor().inspect(|progress| progress.stats(end, now))
+    }
+
+    /// Returns the offsets that the lag counts.
+    pub(crate) fn backlog(self) -> Range<u64> {
+        let end = self.trim();
+
+        self.cursor().inspect(|progress| progress.backlog(end))
     }
 
     /// Returns the timestamp of a record, or of a later one if it has been overwritten.

@@ -55,7 +55,7 @@ pub(crate) fn linger(records: u64) -> f64 {
     let (topic, group) =
         fixture.group(room_for(records), GroupConfig::earliest().halt_on_failure());
     let member = MemberConfig::new("member").linger(HOUR).tick(HOUR);
-    let mut consumer = group.consumer(member.prefetch(records as usize)).unwrap();
+    let mut consumer = group.consumer(member).unwrap();
 
     repeat(records, || {
         for value in 1..records {

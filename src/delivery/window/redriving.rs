@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use super::Window;
 use super::retry_queue::{Entry, RecordCopy, RetryState};
-use super::spans::{Class, DeliveryId, State};
+use super::spans::{Class, DeliveryId, Span, State};
 
 /// The record of a dead letter, ready to enter the retry queue.
 pub(crate) struct RedrivenRecord {
@@ -132,11 +132,23 @@ impl Window {
 
     /// Returns the number of records in flight that are not redriven.
     pub(in crate::delivery) fn in_flight(&self) -> u64 {
-        self.spans
-            .in_flight()
-            .filter(|(offsets, _)| !self.is_redriven(offsets.start))
-            .map(|(offsets, _)| offsets.end - offsets.start)
-            .sum()
+        let delivers_redriven = self.retries.iter().any(|it| it.redriven().in_flight() > 0);
+        let end = if delivers_redriven {
+            u64::MAX
+        } else {
+            self.spans.failed_end()
+        };
+
+        // Visiting the exceptions is much faster than visiting every delivery.
+        let exceptions = self.spans.of_class(Class::InFlight);
+        let exceptions = exceptions
+            .take_while(|span| span.offsets.start < end)
+            .filter(|span| {
+                matches!(span.state, State::Exhausted(_)) || self.is_redriven(span.offsets.start)
+            });
+        let others = exceptions.chain(self.spans.of_class(Class::Pending));
+
+        self.spans.unblocked() - others.map(Span::len).sum::<u64>()
     }
 
     /// Returns the lowest redriven record from `first` on that may be delivered now. If another one

@@ -216,7 +216,7 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     }
 
     /// Returns the entries in the order of their keys.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (K, &V)> {
         self.entries.iter().flat_map(|entries| {
             let low = entries.low.iter().map(|(&key, value)| (key, value));
             low.chain(entries.high().iter().map(|(key, value)| (*key, value)))
@@ -224,7 +224,7 @@ impl<K: Copy + Ord, V: Clone> SortedMap<K, V> {
     }
 
     /// Returns the values in the order of their keys.
-    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
+    pub(super) fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 

@@ -108,6 +108,14 @@ impl Span {
         self.offsets.end - self.offsets.start
     }
 
+    /// Returns `true` if the records have failed, have been deferred, or need a dead letter.
+    #[inline]
+    pub(super) fn has_failed(&self) -> bool {
+        self.attempts > 0
+            || self.deferral != Deferral::None
+            || matches!(self.state, State::Exhausted(_))
+    }
+
     /// Returns `true` if the records wait for the time that their handler has asked for.
     pub(super) fn is_postponed(&self) -> bool {
         self.deferral == Deferral::Postponed && matches!(self.state, State::Retry(_))
@@ -145,6 +153,9 @@ pub(super) struct Spans {
     unblocked: u64,
     /// The number of records in the other spans.
     blocked: u64,
+    /// No span from this offset on [has failed](Span::has_failed). A search for those can end here, so
+    /// that the stats and a diagnosis do not visit each healthy delivery under the cursor's lock.
+    failed_end: u64,
     /// The spans of each [`Class`]. The key is the span's end, which stays the same while its
     /// records are settled in order.
     classes: [SortedMap<u64, Span>; 3],
@@ -175,6 +186,10 @@ impl Spans {
         self.blocked
     }
 
+    pub(super) fn failed_end(&self) -> u64 {
+        self.failed_end
+    }
+
     /// Returns the number of spans.
     pub(super) fn len(&self) -> usize {
         self.classes.iter().map(SortedMap::len).sum()
@@ -186,7 +201,7 @@ impl Spans {
     }
 
     /// Returns the spans of one class in order.
-    pub(super) fn of_class(&self, class: Class) -> impl Iterator<Item = &Span> {
+    pub(super) fn of_class(&self, class: Class) -> impl DoubleEndedIterator<Item = &Span> {
         self.classes[class as usize].values()
     }
 
@@ -277,7 +292,7 @@ impl Spans {
         self.span_of(offset).map(|span| span.state)
     }
 
-    pub(super) fn in_flight(&self) -> impl Iterator<Item = (Range<u64>, InFlight)> {
+    pub(super) fn in_flight(&self) -> impl DoubleEndedIterator<Item = (Range<u64>, InFlight)> {
         self.of_class(Class::InFlight)
             .filter_map(|span| match span.state {
                 State::InFlight(delivery) => Some((span.offsets.clone(), delivery)),
@@ -294,6 +309,7 @@ impl Spans {
             next: start,
             unblocked: 0,
             blocked: 0,
+            failed_end: 0,
             classes: Default::default(),
         }
     }
@@ -310,6 +326,7 @@ impl Spans {
             self.classes.iter_mut().for_each(SortedMap::clear);
             self.unblocked = 0;
             self.blocked = 0;
+            self.failed_end = 0;
         }
 
         self.start = offset;
@@ -382,6 +399,9 @@ impl Spans {
 
         let class = span.state.class();
         *self.count_mut(class) += span.len();
+        if span.has_failed() {
+            self.failed_end = self.failed_end.max(span.offsets.end);
+        }
 
         match class {
             Class::InFlight => {

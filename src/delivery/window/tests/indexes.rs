@@ -80,6 +80,16 @@ fn check_spans(window: &Window, spans: &[&Span]) {
     let blocked = window.spans.of_class(Class::Blocked).map(Span::len);
     assert_eq!(window.spans.blocked(), blocked.sum::<u64>());
 
+    let classes = [Class::InFlight, Class::Pending, Class::Blocked];
+    for span in classes.into_iter().flat_map(|it| window.spans.of_class(it)) {
+        let is_covered = span.offsets.end <= window.spans.failed_end();
+        assert!(is_covered || !span.has_failed(), "{span:?}");
+    }
+
+    let in_flight = window.spans.in_flight().map(|(offsets, _)| offsets);
+    let in_flight = in_flight.filter(|offsets| !window.is_redriven(offsets.start));
+    assert_eq!(window.in_flight(), in_flight.flatten().count() as u64);
+
     let offsets = all.iter().map(|span| span.offsets.clone());
     assert!(window.unsettled_records().eq(offsets));
 
