@@ -322,7 +322,7 @@ impl Retries {
     }
 
     pub(super) fn first(&self) -> Option<u64> {
-        self.entries.keys().next().copied()
+        self.entries.first_key_value().map(|(&offset, _)| offset)
     }
 
     /// Returns the records from `offset` on that have no copy, in order.
