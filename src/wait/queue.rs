@@ -98,7 +98,6 @@ pub(crate) struct Entered {
     /// Whether it must make a check.
     pub(crate) has_turn: bool,
     /// Whether it must set the shared alarm for its deadline.
-    #[cfg_attr(not(feature = "async"), allow(dead_code))]
     pub(crate) needs_alarm: bool,
     /// Whether it must have the watchdog [watch](WaitQueue::watch) the queue.
     pub(crate) needs_watchdog: bool,

@@ -12,7 +12,6 @@ use crate::time::Timestamp;
 
 /// What waits in a queue.
 #[derive(Clone, Copy, PartialEq)]
-#[cfg_attr(not(feature = "async"), allow(dead_code))]
 pub(crate) enum WaiterKind {
     /// A thread, which times out by itself.
     Thread,

@@ -12,7 +12,6 @@
 
 mod handle;
 #[cfg(all(feature = "durable", any(feature = "admin", feature = "testing")))]
-#[cfg_attr(not(feature = "admin"), allow(dead_code))]
 mod resumed;
 mod state;
 
