@@ -8,7 +8,7 @@ use crate::delivery::source::UpstreamState;
 use crate::error::Error;
 use crate::executor::mode::Waits;
 use crate::executor::offload;
-use crate::group::{DiskAccess, GroupState, PartitionView};
+use crate::group::{GroupState, PartitionView};
 use crate::log::Read;
 use crate::position::Position;
 use crate::ring::Reader;
@@ -119,8 +119,7 @@ impl Borrow<'_> {
         } else {
             let partition = self.partition;
             let position = Position { partition, offset };
-            self.group
-                .load_copy(position, &mut self.reader, DiskAccess::Blocking);
+            self.group.load_copy(position, &mut self.reader);
         }
 
         Ok(self.reader.fetch_with_copies(offset, 1) == Some(1))

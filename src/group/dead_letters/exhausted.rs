@@ -15,7 +15,7 @@ use crate::delivery::window::Exhausted;
 use crate::error::Failure;
 use crate::executor::OneShot;
 use crate::group::current::{HandlerScope, RunningHandler};
-use crate::group::loading::{DiskAccess, READ_THREAD};
+use crate::group::loading::READ_THREAD;
 use crate::group::membership::Worker;
 use crate::group::state::{GroupState, PartitionView};
 use crate::position::Position;
@@ -77,7 +77,7 @@ impl GroupState {
             return Fetched::Loading;
         }
 
-        let fetched = self.load_copy(position, reader, DiskAccess::Blocking);
+        let fetched = self.load_copy(position, reader);
         if matches!(fetched, Fetched::Records) {
             reader.fetch_with_copies(offset, 1);
         }
