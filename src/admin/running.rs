@@ -136,7 +136,7 @@ impl Target for Running {
         let mut topics = Vec::new();
         let mut groups = Vec::new();
         for entry in registry.by_name.values() {
-            topics.push(survey.topic(entry)?.summary);
+            topics.push(survey.topic(entry).summary);
 
             for group in entry.state.groups() {
                 groups.push(survey.group(&entry.state, &group)?.summary);
@@ -180,7 +180,7 @@ impl Target for Running {
         // server does not answer.
         let server = ServerAnswers::query(iter::once((&*topic.state, Vec::new()))).check()?;
 
-        self.survey(&self.registry()?, server)?.topic(&topic)
+        Ok(self.survey(&self.registry()?, server)?.topic(&topic))
     }
 
     fn group(&self, name: GroupName<'_>) -> Result<GroupDescription, Error> {

@@ -96,15 +96,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    pub(super) fn topic(&mut self, entry: &Entry) -> Result<TopicDescription, Error> {
+    pub(super) fn topic(&mut self, entry: &Entry) -> TopicDescription {
         let topic = &entry.state;
         let on_server = self.server.retained(&topic.topic.name);
         let partitions = on_server.unwrap_or_else(|| retained_offsets(entry));
 
-        let backend = topic.topic.backend;
         let summary = TopicSummary {
             name: topic.topic.name.to_string(),
-            backend,
+            backend: topic.topic.backend,
             partitions: partitions.len() as u32,
             groups: topic.groups().len() as u64,
             published: partitions.iter().map(|offsets| offsets.end).sum(),
@@ -112,13 +111,13 @@ impl<'a> Survey<'a> {
             delayed: topic.delayed(),
             is_full: self.is_full(topic),
         };
-        Ok(TopicDescription {
+        TopicDescription {
             summary,
             partitions,
             has_keys: entry.presenter.has_keys(),
             replay_refusal: topic.topic.replay_refusal(),
-            retains_only_unacked: retains_only_unacked(topic, backend),
-        })
+            retains_only_unacked: retains_only_unacked(topic),
+        }
     }
 
     fn is_full(&mut self, topic: &TopicState) -> bool {
@@ -395,8 +394,8 @@ impl<'a> Survey<'a> {
     }
 }
 
-fn retains_only_unacked(topic: &TopicState, backend: BackendKind) -> bool {
-    match backend {
+fn retains_only_unacked(topic: &TopicState) -> bool {
+    match topic.topic.backend {
         BackendKind::Memory => topic.topic.logs[0].config().finished == FinishedRecords::Removed,
         _ => topic.backend.retains_only_unacked(),
     }
