@@ -208,6 +208,24 @@ fn close_reports_a_failed_record_that_is_overwritten_after_its_reader_has_left()
 }
 
 #[test]
+fn close_says_that_the_hook_needs_a_member_for_a_failed_record_that_is_overwritten() -> TestResult {
+    for (topic, group) in lossy_readers() {
+        let (simulator, _, consumer) = fail_and_overwrite(topic, group.on_dead_letter(|_| {}))?;
+        drop(consumer);
+
+        let problems = problems(simulator.broker().close());
+        assert!(
+            problems.contains(
+                "1 dead letter that its hook has not handled \
+                 (only a member calls the hook, so keep one receiving until the close)"
+            ),
+            "{problems}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn failed_record_that_a_size_limit_removes_from_the_disk_becomes_a_dead_letter() -> TestResult {
     let simulator = Backend::Disk.simulator();
     let config = TopicConfig::<u64>::new().capacity(4).durable();
