@@ -14,7 +14,10 @@ use crossbeam_utils::CachePadded;
 use crate::runner::harness::cores;
 
 /// Cores are near if a cache line gets from one to the other and back in less than this.
-const NEAR: Duration = Duration::from_nanos(250);
+///
+/// It must not be close to a time that occurs, or jitter would look like a move and discard most rounds. An AMD
+/// EPYC takes about 70 or 420 ns, and an Intel Xeon about 25 or 260 ns.
+const NEAR: Duration = Duration::from_nanos(150);
 
 const TRIPS_PER_SERIES: u32 = 200;
 const SERIES: u32 = 11;
