@@ -40,8 +40,7 @@ impl ResumedPartition {
         let has_retry_queue = !config.is_partition_order();
 
         let mut progress = Progress::new(config, committed);
-        progress.resume(resumed, log_start.offset.max(committed));
-        progress.skip_to(log_start);
+        progress.resume(resumed, log_start);
 
         Self {
             index,

@@ -3,6 +3,7 @@
 use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::codec::RawBytes;
+use ringlog::config::RetentionPolicy;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
@@ -448,6 +449,40 @@ fn gap_is_reported_after_a_restart_until_its_record_is_acknowledged() -> TestRes
         topic.flush()?;
         disk = disk.restart();
     }
+    Ok(())
+}
+
+#[test]
+fn filtering_lossy_group_counts_a_gap_of_removed_records_as_soon_as_it_resumes() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let finishing = || config().retention(RetentionPolicy::Unacked);
+    let lossy = || {
+        let config = GroupConfig::earliest().overflow(Overflow::DropOldest(1));
+        config.filter(|value: &u64| *value != 3)
+    };
+
+    // The gap's record stays in flight, and the filter settles a later one.
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", finishing())?;
+    let mut consumer = topic.group("g", lossy())?.consumer("m")?;
+    store(&topic, 0..2);
+    store(&topic, 2..3);
+    let _with_gap = consumer.try_recv(1)?.detach();
+    store(&topic, 3..5);
+    let _later = consumer.try_recv(1)?.detach();
+    topic.flush()?;
+
+    let simulator = simulator_on(&disk.restart());
+    let topic = simulator.broker().create_topic("t", finishing())?;
+    let group = topic.group("g", lossy())?;
+    assert_eq!(topic.stats().partitions[0].start, 2);
+
+    let stats = &group.stats().partitions[0];
+    assert_eq!((stats.committed, stats.counters.dropped), (2, 2));
+
+    let mut consumer = group.consumer("m")?;
+    let batch = consumer.try_recv(1)?;
+    assert_eq!((batch.offsets(), batch.gap()), (2..3, 2));
     Ok(())
 }
 
