@@ -30,7 +30,8 @@ pub(super) enum Report {
     Started(usize, usize, Vec<Seen>),
     /// A handler has returned, or its future has been dropped.
     Finished(usize, Option<Settlement>),
-    /// A poll of the member's future has ended. Only members in key order report this.
+    /// A poll of the member's future has ended. A member reports this only if the time of a receive
+    /// that returns nothing matters.
     Pending,
     /// The member's future has completed.
     Ended(Result<(), Error>),
@@ -183,13 +184,15 @@ impl Harness {
             scripts: Scripts::new(spec),
             suspended,
         };
-        let is_key_order = self.model.groups[group].spec.order == DeliveryOrder::Key;
+        let settings = self.model.groups[group].spec;
+        let can_lose_records = self.model.spec.drop_oldest || settings.drops();
+        let reports_polls = settings.order == DeliveryOrder::Key || can_lose_records;
 
         Handle::Async(self.tasks.spawn(async move {
             let mut future = pin!(consume(consumer, spec, handler));
             let poll_and_report = |cx: &mut Context<'_>| {
                 let poll = future.as_mut().poll(cx);
-                if poll.is_pending() && is_key_order {
+                if poll.is_pending() && reports_polls {
                     reporter.report(Report::Pending);
                 }
                 poll
@@ -293,7 +296,7 @@ impl Harness {
                 let _ = self.model.settle_rest(id, settlement);
                 self.model.deliveries[id].is_borrowed = false;
             }
-            Report::Pending => self.admit_blocked_records(group, member),
+            Report::Pending => self.repeat_receives_before_sleep(group, member),
             Report::Ended(result) => self.replay_end(group, member, result),
         }
     }
@@ -304,6 +307,9 @@ impl Harness {
         if !self.ending.contains_key(&member) {
             self.model.groups[group].member(member).stalled = false;
         }
+
+        // The member also ends if its partitions have returned to one that was stalled.
+        self.end_stalls_of_idle_tasks();
 
         self.ask_in_model(group, member);
         let Some(&found) = self.ending.get(&member) else {
@@ -332,10 +338,15 @@ impl Harness {
 
     /// Repeats the receives that a member has made before its task went to sleep. Although they have
     /// returned nothing, they have admitted the records that wait for their keys, and a failure then
-    /// moves those to the retry queue.
-    fn admit_blocked_records(&mut self, group: usize, member: usize) {
+    /// moves those to the retry queue. They have also built the dead letters of lost records, before
+    /// those of any later failure.
+    fn repeat_receives_before_sleep(&mut self, group: usize, member: usize) {
         for partition in self.model.groups[group].partitions_of(member) {
-            if self.may_start(group, member, partition) {
+            let state = &self.model.groups[group];
+            let has_effect = state.spec.order == DeliveryOrder::Key
+                || state.partitions[partition].has_lost_failure();
+
+            if has_effect && self.may_start(group, member, partition) {
                 let size = BatchSize { max: 1, actual: 0 };
                 self.model.prepare(group, member, partition, size, u64::MAX);
             }
@@ -378,15 +389,23 @@ impl Harness {
         self.ending.extend(end.map(|end| (member, end)));
     }
 
-    /// Checks that no task could start a handler, has outlived a lease in `run`, or should end.
-    pub(super) fn check_idle_tasks(&mut self) {
-        let members = self.select_members(|handle| matches!(handle, Handle::Async(_)));
-        for &index in &members {
+    /// Notes that the tasks without a handler have asked for records again, which ends a stall.
+    fn end_stalls_of_idle_tasks(&mut self) {
+        for index in self.select_members(|handle| matches!(handle, Handle::Async(_))) {
             let Member { group, id, .. } = self.members[index];
-            // A member without a handler has asked for records again, which ends a stall.
             if self.deliveries_of(id).is_empty() {
                 self.model.groups[group].member(id).stalled = false;
             }
+        }
+    }
+
+    /// Checks that no task could start a handler, has outlived a lease in `run`, or should end.
+    pub(super) fn check_idle_tasks(&mut self) {
+        self.end_stalls_of_idle_tasks();
+
+        let members = self.select_members(|handle| matches!(handle, Handle::Async(_)));
+        for &index in &members {
+            let Member { group, id, .. } = self.members[index];
             // A member that could start a handler is waiting, and still is at the next advance.
             let concurrency = self.model.groups[group].member(id).spec.concurrency();
             if self.deliveries_of(id).len() < concurrency {

@@ -987,8 +987,8 @@ impl Harness {
             spec.driver = Driver::Pull;
         }
 
-        // A task's tick and the expiry that halts an upstream group can fall due at the same time.
-        if spec.driver != Driver::Pull && self.model.can_halt_upstream_by_time(group) {
+        // A task's tick and the expiry that halts its partition can fall due at the same time.
+        if spec.driver != Driver::Pull && self.model.can_halt_by_time(group) {
             spec.tick = None;
         }
 

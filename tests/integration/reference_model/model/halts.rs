@@ -111,10 +111,15 @@ impl Model {
         (0..group).any(|up| self.groups[up].spec.halts && self.runs_after(group, up))
     }
 
-    pub(in super::super) fn can_halt_upstream_by_time(&self, group: usize) -> bool {
-        (0..group).any(|up| {
-            let spec = self.groups[up].spec;
-            spec.halts && spec.lease.is_some() && self.runs_after(group, up)
+    /// Returns whether the lease of another member can expire and stop a member of this group.
+    pub(in super::super) fn can_halt_by_time(&self, group: usize) -> bool {
+        (0..=group).any(|other| {
+            let spec = self.groups[other].spec;
+            let shares_partitions = other == group && spec.order == DeliveryOrder::Shared;
+
+            spec.halts
+                && spec.lease.is_some()
+                && (shares_partitions || self.runs_after(group, other))
         })
     }
 

@@ -2,6 +2,9 @@
 //!
 //! A timer changes only when its member asks for a batch. The harness repeats the receives of an idle
 //! push or async member after each millisecond, so the model knows the time of each batch exactly.
+//!
+//! There is one exception. If other members take the records for which such a member lingers, it may
+//! sleep until its old deadline, and find the next records only then.
 
 use super::super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
 use super::{BatchSize, Delivery, Event, Model};
@@ -13,12 +16,31 @@ pub(super) struct Timer {
     was_tick_last: bool,
     /// The end of the records that were there when the last linger began.
     found_end: u64,
-    /// When that linger ends.
+    /// The earliest time at which that linger ends.
     deadline: u64,
+    /// The latest time at which it ends.
+    last_deadline: u64,
     /// The records below this offset have been in a batch that was full or overdue.
     ready_end: u64,
     /// Whether the next batch has had to wait.
     has_lingered: bool,
+}
+
+impl Timer {
+    fn restart_linger(&mut self, now: u64, limit: u64, may_be_asleep: bool) {
+        // A member that has woken late may have found these records together with the earlier ones.
+        let may_have_found_them = may_be_asleep && self.deadline < self.last_deadline;
+        if !may_have_found_them {
+            self.deadline = now + limit;
+        }
+
+        let last_start = if may_be_asleep {
+            self.last_deadline
+        } else {
+            now
+        };
+        self.last_deadline = last_start + limit;
+    }
 }
 
 impl MemberSpec {
@@ -267,6 +289,7 @@ impl Model {
         let first = progress.next_new();
         let available_end = progress.end.min(self.upstream_limit(group, partition));
         let (full_len, reason) = self.full_batch(group, member, partition, size);
+        let is_pulled = self.groups[group].member(member).spec.driver == Driver::Pull;
 
         let timer = self.timer(group, member, partition);
         if first < timer.ready_end {
@@ -274,13 +297,16 @@ impl Model {
         }
         if first >= timer.found_end {
             timer.found_end = available_end;
-            timer.deadline = now + limit;
+
+            let may_be_asleep = !is_pulled && timer.has_lingered && now < timer.last_deadline;
+            timer.restart_linger(now, limit, may_be_asleep);
         }
+        let has_received = size.actual > 0;
 
         if available_end - first >= full_len {
             timer.ready_end = first + full_len;
             Some(reason)
-        } else if now >= timer.deadline {
+        } else if now >= timer.last_deadline || (now >= timer.deadline && has_received) {
             timer.ready_end = available_end;
             Some(LingerEnd::Deadline)
         } else {
