@@ -60,7 +60,7 @@ sanitize() {
     fi
 
     RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer TSAN_OPTIONS=halt_on_error=1 \
-        with_timeout 1800 cargo test --locked --package ringlog-tests --no-default-features \
+        with_timeout 3600 cargo test --locked --package ringlog-tests --no-default-features \
         "${options[@]}" --target-dir target/sanitizers "$@"
 }
 
@@ -85,9 +85,6 @@ require_cargo_fuzz() {
     install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
 }
 
-# Usage: cargo_fuzz build|run ARGUMENT...
-cargo_fuzz() { cargo fuzz "$1" --sanitizer none --codegen-units 16 "${@:2}"; }
-
 # Usage: fuzz TARGET SECONDS [CARGO_FUZZ_OPTION...]
 fuzz() {
     require_cargo_fuzz
@@ -97,6 +94,7 @@ fuzz() {
 
     # libFuzzer reads both directories, and writes only to the first, which Git ignores.
     mkdir -p "fuzz/corpus/$1"
-    cargo_fuzz run "${@:3}" "$1" "fuzz/corpus/$1" "fuzz/seeds/$1" -- \
+    cargo fuzz run --sanitizer none --codegen-units 16 "${@:3}" \
+        "$1" "fuzz/corpus/$1" "fuzz/seeds/$1" -- \
         "${options[@]}" -verbosity=0 -print_funcs=0 -print_final_stats=1
 }

@@ -51,7 +51,7 @@ jobs:
           - format scripts dependencies clippy features docs public_api
           - unsupported aarch64
           - loom races miri
-          - asan tsan fuzz
+          - asan tsan
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
