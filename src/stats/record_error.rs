@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::error::failure;
 use crate::position::Position;
 
 /// The error with which a group has last failed to process a record. It displays as one line.
@@ -25,10 +26,9 @@ impl RecordError {
     /// Describes the failure for a sentence that has already named the group.
     pub(super) fn without_names(&self) -> String {
         let Position { partition, offset } = self.position;
-        let error = &self.error;
+        let error = failure::quote(&self.error_kind, &self.error);
 
-        // The error is untrusted, and can have line breaks.
-        format!("last failed at offset {offset} of partition {partition}: {error:?}")
+        format!("last failed at offset {offset} of partition {partition}: {error}")
     }
 }
 

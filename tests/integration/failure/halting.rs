@@ -152,8 +152,10 @@ fn engine_that_panics_applies_no_later_order() -> TestResult {
 
         let lines = Vec::from_iter(report.halts().map(Halt::to_string));
         assert_eq!(lines.len(), 2);
-        assert!(lines[0].starts_with("orders/engine has halted at offset 1 of partition 0"));
-        assert!(lines[0].contains("the book is crossed"));
+        assert_eq!(
+            lines[0],
+            r#"orders/engine has halted at offset 1 of partition 0: panic: "the book is crossed""#
+        );
         assert_eq!(
             lines[1],
             r#"orders/journal has halted at offset 3 of partition 0: "damaged""#

@@ -33,6 +33,31 @@ fn reject(record: Record<'_, u64>) -> Result<(), Failure> {
 }
 
 #[test]
+fn close_says_that_a_failure_was_a_panic() -> TestResult {
+    let failure = r#"at offset 0 of partition 0: panic: "a bug""#;
+    let cases = [
+        (
+            GroupConfig::latest(),
+            format!("t/g has 1 dead letter, and last failed {failure}"),
+        ),
+        (
+            GroupConfig::stage(),
+            format!("t/g has halted {failure}; t/g has 1 unacknowledged record"),
+        ),
+    ];
+
+    for (config, expected) in cases {
+        let (simulator, topic) = simulated()?;
+        let group = topic.group("g", config)?;
+        group.subscribe("m", |_| panic!("a bug"))?;
+        topic.publish(1)?;
+
+        assert_eq!(problems(simulator.broker().close()), expected);
+    }
+    Ok(())
+}
+
+#[test]
 fn handler_that_always_fails_makes_main_print_its_error() -> TestResult {
     let (simulator, topic) = simulated()?;
     topic.subscribe(|_| Err("the \"price\" is wrong".into()))?;
