@@ -29,8 +29,7 @@ impl ReadySet {
     pub(crate) fn insert(&self, partition: u32) {
         let word = &self.words[(partition / u64::BITS) as usize];
 
-        // Release: the worker sees the change that this reports. On the fast path, nothing else
-        // makes it see a change of the window. Pairs with `take_each`.
+        // Release: the worker sees the change that this reports. Pairs with `take_each`.
         word.fetch_or(1 << (partition % u64::BITS), Release);
     }
 

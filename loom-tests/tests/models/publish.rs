@@ -1,6 +1,6 @@
 //! Publishing against receiving, and against other publishers.
 
-use ringlog::{GroupConfig, StartAt, TopicConfig};
+use ringlog::{DeliveryOrder, GroupConfig, StartAt, TopicConfig};
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
 use crate::harness::{check, race, race3, uninterrupted};
@@ -27,6 +27,31 @@ fn multi_producer_against_receive() {
 #[test]
 fn single_producer_against_receive() {
     publish_against_receive(Producers::Single);
+}
+
+/// A reader executes a fence on the fast path, and before it borrows a payload that has a destructor.
+/// This one does neither, so only its load of the page's count orders the read after the write.
+#[test]
+fn single_producer_against_a_receive_without_a_fence() {
+    check(2, [None, Some(7)], || {
+        let fixture = Fixture::new(capacity(1));
+        let config = TopicConfig::<u64>::new().capacity(2);
+        let (topic, mut producer) = fixture.broker.create_single_producer("t", config).unwrap();
+        let config = GroupConfig::earliest().order(DeliveryOrder::Shared);
+        let mut consumer = topic.group("group", config).unwrap().consumer("a").unwrap();
+
+        // With this record, the producer installs the page and the consumer pins it.
+        producer.publish(0).unwrap();
+        consumer.try_recv(1).unwrap().ack().unwrap();
+
+        let receive = || {
+            let batch = consumer.try_recv(1).ok()?;
+            let value = *batch.iter().next()?;
+            batch.ack().unwrap();
+            Some(value)
+        };
+        race(|| producer.publish(7).unwrap(), receive).1
+    });
 }
 
 /// The batch starts in the middle of one page and ends on the next.
