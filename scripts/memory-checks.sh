@@ -60,7 +60,7 @@ sanitize() {
     fi
 
     RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer TSAN_OPTIONS=halt_on_error=1 \
-        with_timeout 3600 cargo test --locked --package ringlog-tests --no-default-features \
+        with_timeout 7200 cargo test --locked --package ringlog-tests --no-default-features \
         "${options[@]}" --target-dir target/sanitizers "$@"
 }
 

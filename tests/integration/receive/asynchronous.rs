@@ -25,8 +25,8 @@ use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
-    CloseResultExt, CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, millis,
-    secs, shortened, threaded_broker, wait_until,
+    CloseResultExt, CountingWaker, ORDERS, TestResult, WATCHDOG, consume, keyed_topic, lengthened,
+    millis, secs, shortened, threaded_broker, wait_until,
 };
 
 /// Returns a broker that follows the paused time of the test's runtime.
@@ -35,12 +35,12 @@ fn paused_broker() -> Broker {
     Broker::with_config(config.close_idle_timeout(secs(100_000)))
 }
 
-/// Runs `future`, and panics if it does not finish within `limit`.
+/// Runs `future`, and panics if it does not finish within the [`lengthened`] `limit`.
 async fn finish_within<F: Future>(limit: Duration, future: F) -> F::Output {
     // The watchdog is checked first, because its wake-up would otherwise replace a lost one.
     tokio::select! {
         biased;
-        () = sleep(limit) => panic!("the future did not finish"),
+        () = sleep(lengthened(limit)) => panic!("the future did not finish"),
         output = future => output,
     }
 }

@@ -12,12 +12,12 @@ use std::{io, panic};
 use ringlog::config::MemberConfig;
 use ringlog::executor::{Executor, Task};
 
-use crate::support::TestResult;
+use crate::support::{TestResult, lengthened};
 
-/// Runs a test on another thread, and fails if it does not finish within `limit`.
+/// Runs a test on another thread, and fails if it does not finish within the [`lengthened`] `limit`.
 pub(crate) fn with_watchdog(limit: Duration, test: impl FnOnce() -> TestResult + Send + 'static) {
     // Box the test, so that the code that spawns a thread is compiled only once.
-    run_with_watchdog(limit, Box::new(test));
+    run_with_watchdog(lengthened(limit), Box::new(test));
 }
 
 fn run_with_watchdog(limit: Duration, test: Box<dyn FnOnce() -> TestResult + Send>) {

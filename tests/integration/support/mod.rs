@@ -34,12 +34,19 @@ pub(crate) type TestResult = Result<(), Error>;
 /// The real time after which a test with threads is considered to hang.
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(if cfg!(miri) { 1800 } else { 60 });
 
+fn is_full_length() -> bool {
+    env::var_os("RINGLOG_FULL_LENGTH").is_some()
+}
+
 /// Returns `count` if `RINGLOG_FULL_LENGTH` is set, and otherwise a tenth of it.
 pub(crate) fn shortened(count: u64) -> u64 {
-    match env::var_os("RINGLOG_FULL_LENGTH") {
-        Some(_) => count,
-        None => count / 10,
-    }
+    if is_full_length() { count } else { count / 10 }
+}
+
+/// Returns the time limit for a whole test, which is ten times as long if `RINGLOG_FULL_LENGTH` is set.
+/// Such a run does more work, and may be under a sanitizer or an emulator.
+pub(crate) fn lengthened(limit: Duration) -> Duration {
+    if is_full_length() { limit * 10 } else { limit }
 }
 
 pub(crate) const fn millis(millis: u64) -> Duration {
