@@ -9,7 +9,7 @@ use ringlog::testing::Simulator;
 use ringlog::{Batch, Failure, Group, Topic, TopicConfig};
 
 use crate::support::local_backends::{BACKENDS, Backend};
-use crate::support::tasks::{LOCAL_POOL, Tasks};
+use crate::support::tasks::{LOCAL_POOL, Task, Tasks};
 use crate::support::{TestResult, millis};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -20,6 +20,7 @@ pub(super) enum Kind {
 
 pub(super) struct Timed {
     // The tasks own consumers, so they are dropped before the simulator.
+    members: RefCell<Vec<Arc<Task>>>,
     tasks: RefCell<Tasks>,
     pub(super) simulator: Simulator,
     pub(super) backend: Backend,
@@ -55,6 +56,7 @@ pub(super) fn each_kind_and_backend(test: impl Fn(&Timed) -> TestResult) {
             println!("{kind:?} on {backend:?}");
 
             let timed = Timed {
+                members: RefCell::default(),
                 tasks: RefCell::new(Tasks::new(LOCAL_POOL, 1)),
                 simulator: backend.simulator(),
                 backend,
@@ -122,7 +124,8 @@ impl Timed {
                 };
 
                 // The list of tasks does not own them.
-                mem::forget(self.tasks.borrow_mut().spawn(receive));
+                let task = self.tasks.borrow_mut().spawn(receive);
+                self.members.borrow_mut().push(task);
             }
         }
 
