@@ -107,9 +107,13 @@ fn may_be_rest_of_batch(group: &Group<'_>, linger: Linger, first: &Delivery, wai
         is_before(batch[0].position, first.position) && batch[0].span.overlaps(wait.start, wait.end)
     });
 
-    // In key order, a batch can begin after records that wait for their keys.
-    earlier.any(is_split)
-        || (group.settings.order == DeliveryOrder::Key && first.position.offset > 0)
+    // A seek can pass the first records of a batch that the member has found ready. In key order, a
+    // batch can begin after records that wait for their keys.
+    let Position { partition, offset } = first.position;
+    let may_begin_late = group.may_have_seek(partition, wait.start, wait.end)
+        || group.settings.order == DeliveryOrder::Key;
+
+    earlier.any(is_split) || (may_begin_late && offset > 0)
 }
 
 /// Returns `true` if one of the cases may apply in which a member does not linger.

@@ -87,6 +87,28 @@ fn record_that_waits_during_a_slow_batch_does_not_wait_again() -> TestResult {
 }
 
 #[test]
+fn rest_of_a_ready_batch_does_not_wait_again_after_a_seek() -> TestResult {
+    for order in ORDERS {
+        let simulator = Simulator::new(1);
+        let config = TopicConfig::<u64>::new().capacity(3).key(|value| value);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let group = topic.group("g", plain().order(order))?;
+        let mut consumer = group.consumer(lingering())?;
+
+        topic.publish_batch(&mut vec![1, 2, 3])?;
+        assert_eq!(Select::new().try_ready(&mut [&mut consumer]), Ok(0));
+
+        group.seek(0, StartAt::Offset(1))?;
+        assert_eq!(consume(&mut consumer), [2, 3], "{order:?}");
+
+        // A later record has a wait of its own.
+        topic.publish(4)?;
+        assert_eq!(consumer.try_recv(3).unwrap_err(), RecvError::Empty);
+    }
+    Ok(())
+}
+
+#[test]
 fn batch_is_full_at_the_capacity_of_its_topic() {
     each_kind_and_backend(|timed| {
         for capacity in [1, 2, 3, 1000] {
