@@ -69,12 +69,12 @@ pub(crate) fn threaded_broker() -> Broker {
 /// Yields until another thread has made `condition` true.
 #[track_caller]
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
+    // Some conditions become true only when the whole test has done its work.
+    let limit = lengthened(WATCHDOG);
+
     let start = Instant::now();
     while !condition() {
-        assert!(
-            start.elapsed() < WATCHDOG,
-            "the condition did not become true"
-        );
+        assert!(start.elapsed() < limit, "the condition did not become true");
         thread::yield_now();
     }
 }
