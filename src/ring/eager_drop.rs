@@ -9,8 +9,8 @@ use super::kept::KeptRecords;
 use super::page::SlotSet;
 use super::sequence_list::SequenceList;
 use crate::sync::CachePadded;
-use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::atomic::{AtomicBool, AtomicU64};
 
 /// The numbers of lossy groups and of other retainers, in one word so that they change together.
 #[derive(Clone, Copy)]
@@ -45,6 +45,9 @@ pub(super) struct EagerDrop {
     /// visit some again.
     // Publishers load `retainers`, so this must be on another cache line.
     pub(super) swept_end: CachePadded<AtomicU64>,
+    /// Whether a sweep has left a record on a [replaced page](super::reclaim#replaced-pages) because it
+    /// was not published yet.
+    pub(super) has_unpublished_spare: AtomicBool,
 }
 
 impl EagerDrop {
@@ -54,6 +57,7 @@ impl EagerDrop {
             kept: SequenceList::default(),
             hazards: Hazards::new(),
             swept_end: CachePadded::new(AtomicU64::new(first_offset)),
+            has_unpublished_spare: AtomicBool::new(false),
         })
     }
 

@@ -271,8 +271,31 @@ fn group_passes_a_record_that_is_lapped_before_it_is_published() {
             },
         );
 
-        // The seek does not wait for the record, so it can be left until its page is moved again.
+        // The seek does not wait for the record, so it can be left until the next sweep.
         fixture.publish(4);
+        group.seek(0, StartAt::Latest).unwrap();
+        fixture.live()
+    });
+}
+
+/// As above, but the last publish needs no new page, so only the sweep of the seek can drop record 0.
+#[test]
+fn next_sweep_drops_a_record_that_was_published_on_a_replaced_page() {
+    check(1, [vec![]], || {
+        let fixture = Fixture::new(slots(1).overwrite_oldest());
+        let (group, _consumer) = fixture.consumer("group");
+
+        race(
+            || fixture.publish(0),
+            || {
+                uninterrupted(|| {
+                    fixture.publish_batch([1, 2, 3, 4]);
+                    group.seek(0, StartAt::Latest).unwrap()
+                })
+            },
+        );
+
+        fixture.publish(5);
         group.seek(0, StartAt::Latest).unwrap();
         fixture.live()
     });
