@@ -278,11 +278,11 @@ fn group_passes_a_record_that_is_lapped_before_it_is_published() {
     });
 }
 
-/// As above, but the last publish needs no new page, so only the sweep of the seek can drop record 0.
+/// With two slots on a page, the last publish needs no new one, so only the sweep of the seek can drop record 0.
 #[test]
 fn next_sweep_drops_a_record_that_was_published_on_a_replaced_page() {
     check(1, [vec![]], || {
-        let fixture = Fixture::new(slots(1).overwrite_oldest());
+        let fixture = Fixture::new(slots(2).overwrite_oldest());
         let (group, _consumer) = fixture.consumer("group");
 
         race(
