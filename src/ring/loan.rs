@@ -61,30 +61,6 @@ impl Page {
         }
         slots
     }
-
-    /// Marks the page if loans are all that keeps its remaining values.
-    pub(super) fn mark_if_only_lent(&self) {
-        let len = self.array().len() as u64;
-
-        // Relaxed: a base never repeats, so a mark for an earlier lap has no effect.
-        let base = self.base.load(Relaxed);
-        let mut blocks = (base..base + len).step_by(SLOTS_PER_WORD as usize);
-
-        let is_only_lent = |start: u64| {
-            let block = start..start + len.min(SLOTS_PER_WORD);
-            self.untaken_slots(&block) & !self.lent_slots(block) == 0
-        };
-        if self.users.loans.get().is_some() && blocks.all(is_only_lent) {
-            self.users.loans.only_lent_base.store(base, Relaxed);
-        }
-    }
-
-    /// Returns `true` if the page has been [marked](Self::mark_if_only_lent). The ends of its loans then drop
-    /// the rest, so that the records which a program keeps do not slow down each new page.
-    #[inline]
-    pub(super) fn is_only_lent(&self) -> bool {
-        self.users.loans.only_lent_base.load(Relaxed) == self.base.load(Relaxed)
-    }
 }
 
 /// What the loans of one page share. A reader reuses it for its next page, unless a loan still has it.

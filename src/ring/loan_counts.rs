@@ -7,16 +7,12 @@ use crate::sync::atomic::AtomicUsize;
 pub(super) struct LoanCounts {
     /// One count for each slot. The first loan allocates them, because most pages never have one.
     counts: OnceLock<Box<[AtomicUsize]>>,
-    /// The last base with which the page had no values but lent ones. This orders nothing, so loom does not
-    /// model it.
-    pub(super) only_lent_base: portable_atomic::AtomicU64,
 }
 
 impl LoanCounts {
     pub(super) fn new(len: usize) -> Self {
         let counts = Self {
             counts: OnceLock::new(),
-            only_lent_base: u64::MAX.into(),
         };
 
         // Loom does not see that a `OnceLock` orders its value's creation before its use.

@@ -143,10 +143,10 @@ fn ack_against_a_page_that_a_single_producer_reuses() {
     ack_against_a_page_that_is_reused(Producers::Single);
 }
 
-/// The reader has been lapped, and still pins the spare page that a publisher inspects. That
-/// publisher may have to drop the record which the reader has just read.
+/// The reader has been lapped, and still pins the spare page that a publisher inspects. The reader's
+/// sweep must find that page meanwhile.
 #[test]
-fn lapped_borrow_ends_against_a_publisher_that_moves_its_page() {
+fn lapped_borrow_ends_against_a_publisher_that_inspects_its_page() {
     check(2, [false], || {
         let fixture = Fixture::new(slots(1).overwrite_oldest());
         let (_group, mut consumer) = fixture.consumer("group");
@@ -251,6 +251,25 @@ fn publishers_without_groups_lap_each_other() {
         race(
             || fixture.publish(0),
             || uninterrupted(|| fixture.publish_batch([1, 2, 3])),
+        );
+        fixture.live()
+    });
+}
+
+/// Record 0 can be published after the other publisher's last sweep has found it missing, and before that
+/// sweep has set the flag.
+#[test]
+fn late_record_against_the_sweep_that_sets_the_flag() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(slots(2));
+        fixture.group("group").delete().unwrap();
+
+        race(
+            || fixture.publish(0),
+            || {
+                uninterrupted(|| fixture.publish_batch([1, 2, 3, 4]));
+                fixture.publish(5)
+            },
         );
         fixture.live()
     });

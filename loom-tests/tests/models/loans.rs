@@ -124,3 +124,25 @@ fn loan_ends_against_the_reuse_of_its_page() {
         race(|| read(record), || fixture.publish_batch(3..6)).0
     });
 }
+
+/// The loan ends first, so the other group's reader must find the spare page that a publisher inspects.
+#[test]
+fn borrow_outlasts_a_loan_against_a_publisher_that_inspects_their_page() {
+    check(1, [false], || {
+        let fixture = Fixture::new(TopicConfig::new().capacity(1).overwrite_oldest());
+        let (_group, consumer) = fixture.consumer("lender");
+        let (_other, mut other) = fixture.consumer("other");
+        let (mut task, records) = passing_on(consumer);
+
+        fixture.publish(0);
+        task.run();
+        let batch = other.try_recv(1).unwrap();
+
+        // The page of record 0 becomes a spare while that record has its loan.
+        fixture.publish(1);
+        read(records.try_recv().unwrap());
+
+        race(|| fixture.publish(2), || assert_eq!(consume(batch), [0]));
+        fixture.live().contains(&0)
+    });
+}
