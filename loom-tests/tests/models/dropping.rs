@@ -8,7 +8,7 @@ use ringlog::{Consumer, DeliveryOrder, Error, Receipt, StartAt, TopicConfig};
 use crate::fixture::{
     Fixture, Handler, LEASE, Payload, Producers, consume, consume_all, ids, start_at,
 };
-use crate::harness::{check, race, uninterrupted};
+use crate::harness::{check, explore_if, race, uninterrupted};
 
 fn slots(capacity: usize) -> TopicConfig<Payload> {
     TopicConfig::new()
@@ -257,21 +257,31 @@ fn publishers_without_groups_lap_each_other() {
 }
 
 /// Record 0 can be published after the other publisher's last sweep has found it missing, and before that
-/// sweep has set the flag.
+/// sweep has set the flag. The outcome says whether its page was replaced first.
 #[test]
 fn late_record_against_the_sweep_that_sets_the_flag() {
-    check(2, [vec![]], || {
+    check(2, [false, true], || {
         let fixture = Fixture::new(slots(2));
         fixture.group("group").delete().unwrap();
 
-        race(
+        let overtake = || {
+            let first = fixture.publish(1);
+            fixture.publish_batch([2, 3, 4]);
+
+            first == 1 && fixture.live().contains(&0)
+        };
+        let (_, is_late) = race(
             || fixture.publish(0),
             || {
-                uninterrupted(|| fixture.publish_batch([1, 2, 3, 4]));
-                fixture.publish(5)
+                let is_late = explore_if(uninterrupted(overtake));
+
+                fixture.publish(5);
+                is_late
             },
         );
-        fixture.live()
+
+        assert!(fixture.live().is_empty());
+        is_late
     });
 }
 
