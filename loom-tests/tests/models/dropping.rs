@@ -159,6 +159,30 @@ fn lapped_borrow_ends_against_a_publisher_that_inspects_its_page() {
     });
 }
 
+/// The publisher allocates a page after the sweep has begun, and later puts it in the place of the first spare.
+#[test]
+fn sweep_of_the_spares_against_a_page_that_is_allocated_and_replaced() {
+    check(1, [false], || {
+        let fixture = Fixture::new(slots(1).overwrite_oldest());
+        let (_first_group, mut first) = fixture.consumer("first");
+        let (_second_group, mut second) = fixture.consumer("second");
+
+        fixture.publish(0);
+        let swept = first.try_recv(1).unwrap();
+        let pinning = second.try_recv(1).unwrap();
+        fixture.publish(1);
+
+        let allocate_and_replace = || {
+            fixture.publish(2);
+            consume(pinning);
+            fixture.publish(3);
+            fixture.publish(4)
+        };
+        race(|| consume(swept), || uninterrupted(allocate_and_replace));
+        fixture.live().contains(&0)
+    });
+}
+
 /// The handler raises its hazard after its first record, and still borrows the second one.
 fn handler_in_parts_against_seek(order: DeliveryOrder) {
     check(2, [vec![], vec![0], vec![0, 1]], move || {
