@@ -159,26 +159,30 @@ fn lapped_borrow_ends_against_a_publisher_that_inspects_its_page() {
     });
 }
 
-/// The publisher allocates a page after the sweep has begun, and later puts it in the place of the first spare.
+/// While the sweep is at the first spare, the publisher allocates a page, which later becomes the second spare.
 #[test]
 fn sweep_of_the_spares_against_a_page_that_is_allocated_and_replaced() {
     check(1, [false], || {
         let fixture = Fixture::new(slots(1).overwrite_oldest());
-        let (_first_group, mut first) = fixture.consumer("first");
-        let (_second_group, mut second) = fixture.consumer("second");
+        let mut consumers = ["first", "second", "third"].map(|name| fixture.consumer(name).1);
 
-        fixture.publish(0);
-        let swept = first.try_recv(1).unwrap();
-        let pinning = second.try_recv(1).unwrap();
-        fixture.publish(1);
+        // Each of these batches pins the page of one record.
+        let mut ids = 0..;
+        let [first, second, third] = consumers.each_mut().map(|consumer| {
+            fixture.publish(ids.next().unwrap());
+            consumer.try_recv(1).unwrap()
+        });
 
         let allocate_and_replace = || {
-            fixture.publish(2);
-            consume(pinning);
             fixture.publish(3);
-            fixture.publish(4)
+            fixture.publish(4);
+            consume(second);
+            fixture.publish(5);
+            fixture.publish(6)
         };
-        race(|| consume(swept), || uninterrupted(allocate_and_replace));
+        race(|| consume(first), || uninterrupted(allocate_and_replace));
+
+        drop(third);
         fixture.live().contains(&0)
     });
 }
